@@ -1,5 +1,5 @@
-//! Sets `POSTROAD_VERSION` to the version and the commit, like `0.2.0 (1a2b3c4d)`. The operator uses
-//! this script too.
+//! Sets `POSTROAD_VERSION` to the version and the commit, like `0.2.0 (1a2b3c4d)`. The operator
+//! uses this script too.
 //!
 //! A build outside a Git checkout takes the commit from `POSTROAD_COMMIT`.
 

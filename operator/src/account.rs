@@ -1,4 +1,5 @@
-//! SubmissionAccount or EventSink: whether its cluster is there. Whether it counts is judged together with all others, in `config`.
+//! Checks that the cluster of a SubmissionAccount or EventSink exists. Acceptance is decided in
+//! `config`, together with all other resources.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +19,12 @@ use crate::kinds::Kind;
 use crate::ssa::{self, Controller};
 use crate::{lookup, namespace_and_name};
 
-/// The cluster may come, and nobody tells.
+/// Requeue interval while the cluster is missing. Its creation triggers no reconcile.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// Nothing is to be done.
+/// Requeue interval when there is nothing to do.
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Says of an account when there is no cluster for it.
+/// Updates an account's status if its cluster does not exist.
 pub async fn reconcile(
     account: Arc<SubmissionAccount>,
     context: Arc<Context>,
@@ -32,7 +33,7 @@ pub async fn reconcile(
     check(&*account, &account.spec.cluster_ref, &before, &context).await
 }
 
-/// The same for a sink.
+/// Updates an EventSink's status if its cluster does not exist.
 pub async fn reconcile_sink(sink: Arc<EventSink>, context: Arc<Context>) -> Result<Action, Error> {
     let before = sink.status.clone().unwrap_or_default().conditions;
     check(&*sink, &sink.spec.cluster_ref, &before, &context).await
@@ -57,7 +58,8 @@ async fn check<K: Kind<Scope = NamespaceResourceScope>>(
         let status = json!({"observedGeneration": generation, "conditions": conditions});
         let (namespace, name) = namespace_and_name(object)?;
         let api: Api<K> = Api::namespaced(context.client.clone(), namespace);
-        // In the name of who judges: it writes the same fields once there is a cluster.
+        // Use the config controller's field manager, because it writes the same fields once the
+        // cluster exists.
         ssa::apply_status(&api, Controller::Config, name, &status).await?;
     }
     Ok(Action::requeue(RETRY_INTERVAL))

@@ -1,4 +1,5 @@
-//! RelayCluster: its CA, its sealing key, the image of its nodes, and what is said of all its pools together.
+//! RelayCluster controller: manages the CA, the sealing key, the node image and the aggregate
+//! status of all pools.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,12 +23,12 @@ use crate::queue_pool::{self, declared_hash, leftover};
 use crate::ssa::{self, Controller};
 use crate::{hostname, internal_ca, names, namespace_and_name, pki};
 
-/// What a RelayCluster's status speaks of, as far as this controller writes it.
+/// The RelayCluster conditions that this controller writes.
 const CONDITIONS: [&str; 3] = ["Ready", "CertificateAuthorityReady", "HostnameQualified"];
-/// Certificates are looked at this often, also when nothing changes.
+/// Interval between certificate checks when nothing changes.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Brings one cluster to what is declared.
+/// Reconciles one RelayCluster.
 pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Result<Action, Error> {
     let (namespace, name) = namespace_and_name(&*cluster)?;
     let before = cluster.status.clone().unwrap_or_default();
@@ -136,7 +137,8 @@ fn report_counts(counts: &[(i32, i32); 3], queue: &[QueuePool], conditions: &mut
     }
 }
 
-/// Nodes keep their configuration while the spec is invalid, so their readiness says nothing of it.
+/// Clears `Ready` if the spec is invalid. Nodes keep their previous config then, so their readiness
+/// does not show the problem.
 fn report_invalid(cluster: &RelayCluster, conditions: &mut Conditions<'_>) {
     let of = ResourceId {
         namespace: "",
@@ -150,7 +152,8 @@ fn report_invalid(cluster: &RelayCluster, conditions: &mut Conditions<'_>) {
     }
 }
 
-/// Pausing raises the generation too, so only the pods show whether a paused cluster has a change pending.
+/// Clears `Ready` if a paused cluster has a pending change. Pausing also bumps the generation, so
+/// only the pods can show this.
 fn report_unapplied(pods: &[Pod], hash: &str, conditions: &mut Conditions<'_>) {
     let mut hashes = pods
         .iter()
@@ -162,8 +165,9 @@ fn report_unapplied(pods: &[Pod], hash: &str, conditions: &mut Conditions<'_>) {
     }
 }
 
-/// The CA, and what nodes trust. A paused cluster gets neither a CA nor a sealing key, and what `deletionPolicy` says later waits;
-/// but its pools' certificates are renewed, so its nodes are told what to trust: else it would end with the first of them.
+/// Reconciles the CA, the trust bundle and the sealing key. A paused cluster gets no new CA or
+/// sealing key, and changes to `deletionPolicy` wait. Its bundle is still published, because its
+/// pools' certificates keep being renewed and nodes must trust them.
 async fn reconcile_ca_and_sealing_key(
     context: &Context,
     cluster: &RelayCluster,
@@ -176,7 +180,7 @@ async fn reconcile_ca_and_sealing_key(
         .transpose()?;
     let mut owner = cluster.clone();
     if outlives {
-        // They go with the queue then.
+        // In this case the CA and the sealing key are deleted with the queue.
         owner.spec.deletion_policy = Retention::Retain;
     }
     let ca = internal_ca::reconcile(context, &owner, declared).await?;
@@ -186,7 +190,8 @@ async fn reconcile_ca_and_sealing_key(
     Ok(ca)
 }
 
-/// Ready and declared nodes of several pools. One that has more than it should does not make up for another.
+/// Sums the ready and desired nodes of several pools. A surplus in one pool does not offset a
+/// shortfall in another.
 fn count(pools: impl Iterator<Item = (i32, i32)>) -> (i32, i32) {
     pools.fold((0, 0), |all, (ready, desired)| {
         (all.0 + ready.min(desired), all.1 + desired)

@@ -1,4 +1,4 @@
-//! Conditions of an object's status (`metav1.Condition`): what is so, since when, why, and what to do.
+//! Builds the status conditions (`metav1.Condition`) of an object.
 
 use jiff::Timestamp;
 use resource::{Condition, ConditionStatus};
@@ -9,20 +9,21 @@ mod table;
 pub use table::Reason;
 use table::{REASONS, TYPES};
 
-/// Bytes of a message. The API server refuses the whole status if one exceeds 32,768 characters.
+/// Maximum message size, in bytes. The API server rejects the whole status if a message exceeds
+/// 32,768 characters.
 const MESSAGE_BYTES_MAX: usize = 8192;
-/// Marks the end of a text that was cut.
+/// Suffix of truncated text.
 const ELLIPSIS: &str = "…";
 
 impl Reason {
-    /// As it stands in the status.
+    /// Returns the reason as written in the status.
     pub fn text(self) -> String {
         REASONS[self as usize].0.to_owned()
     }
 }
 
-/// The conditions of one object, written anew. A condition that does not change keeps its time, so that a status that says
-/// the same is the same.
+/// Builder for an object's new conditions. A condition whose status is unchanged keeps its
+/// transition time, so an unchanged status compares equal.
 pub struct Conditions<'a> {
     before: &'a [Condition],
     generation: Option<i64>,
@@ -31,7 +32,8 @@ pub struct Conditions<'a> {
 }
 
 impl<'a> Conditions<'a> {
-    /// Those of an object whose spec is of this generation; `before` are those that stand there.
+    /// Creates a builder for the spec of `generation`. `before` holds the object's current
+    /// conditions.
     pub fn new(before: &'a [Condition], generation: Option<i64>, now: Timestamp) -> Conditions<'a> {
         Conditions {
             before,
@@ -41,7 +43,7 @@ impl<'a> Conditions<'a> {
         }
     }
 
-    /// States one condition.
+    /// Sets a condition to `True` or `False`.
     pub fn set(
         &mut self,
         type_: &str,
@@ -56,7 +58,7 @@ impl<'a> Conditions<'a> {
         self.put(type_, status, reason.text(), message.into());
     }
 
-    /// States that one is not known now.
+    /// Sets a condition to `Unknown`.
     pub fn unknown(&mut self, type_: &str, reason: Reason, message: impl Into<String>) {
         self.put(
             type_,
@@ -74,7 +76,7 @@ impl<'a> Conditions<'a> {
         let before = self.before.iter().find(|old| old.type_ == type_);
         let since = match before {
             Some(old) if old.status == status => old.last_transition_time.clone(),
-            // The API's times have whole seconds.
+            // API timestamps have whole seconds.
             _ => format_timestamp(self.now),
         };
         self.after.retain(|condition| condition.type_ != type_);
@@ -88,7 +90,7 @@ impl<'a> Conditions<'a> {
         });
     }
 
-    /// Adds to the message of a condition that was stated.
+    /// Appends to the message of a condition that has been set.
     pub fn append(&mut self, type_: &str, text: &str) {
         if let Some(stated) = find(&self.after, type_).cloned() {
             let message = format!("{}; {text}", stated.message);
@@ -96,31 +98,32 @@ impl<'a> Conditions<'a> {
         }
     }
 
-    /// True when it was stated and is so.
+    /// Returns whether the condition has been set to `True`.
     pub fn is(&self, type_: &str) -> bool {
         let mut stated = self.after.iter();
         stated
             .any(|condition| condition.type_ == type_ && condition.status == ConditionStatus::True)
     }
 
-    /// True when it was stated and is not so.
+    /// Returns whether the condition has been set to `False`.
     pub fn is_not(&self, type_: &str) -> bool {
         let mut stated = self.after.iter();
         stated
             .any(|condition| condition.type_ == type_ && condition.status == ConditionStatus::False)
     }
 
-    /// The time that they are about.
+    /// Returns the time of this status update.
     pub fn now(&self) -> Timestamp {
         self.now
     }
 
-    /// Of the spec that they speak of.
+    /// Returns the spec generation that the conditions describe.
     pub fn generation(&self) -> Option<i64> {
         self.generation
     }
 
-    /// All of them. A known one that was not stated stays as it was, or is Unknown.
+    /// Returns all conditions. A type in `known` that was not set keeps its previous value, or
+    /// becomes `Unknown`.
     pub fn finish(mut self, known: &[&str]) -> Vec<Condition> {
         for type_ in known {
             if self.after.iter().any(|condition| condition.type_ == *type_) {
@@ -139,12 +142,12 @@ impl<'a> Conditions<'a> {
 /// Prepares the message of a condition or an event: hides keys, then calls [`escape`]. Messages
 /// quote tenants, name servers and containers.
 pub fn sanitize(text: &str, bytes_max: usize) -> String {
-    // A name that somebody wrote may be a key in the wrong place.
+    // A user may have pasted a private key into a name field.
     escape(&keys::redact_keys(text), bytes_max)
 }
 
-/// Escapes what is not printable, and cuts the result to `bytes_max`. Public keys in DNS records
-/// stay readable.
+/// Escapes non-printable characters and truncates the result to `bytes_max`. Public keys in DNS
+/// records stay readable.
 pub fn escape(text: &str, bytes_max: usize) -> String {
     let mut safe = String::new();
     for c in text.chars() {
@@ -161,22 +164,22 @@ pub fn escape(text: &str, bytes_max: usize) -> String {
     safe
 }
 
-/// Whether a condition was set with this text.
+/// Returns whether the condition's message equals `text` after sanitizing.
 pub fn has_message(condition: &Condition, text: &str) -> bool {
     condition.message == sanitize(text, MESSAGE_BYTES_MAX)
 }
 
-/// A time as the API has it: whole seconds.
+/// Formats a timestamp for the API, in whole seconds.
 pub fn format_timestamp(time: Timestamp) -> String {
     time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// A condition of a type that stands there.
+/// Returns the condition of the given type.
 pub fn find<'a>(conditions: &'a [Condition], type_: &str) -> Option<&'a Condition> {
     conditions.iter().find(|condition| condition.type_ == type_)
 }
 
-/// A condition stands there and is so.
+/// Returns whether the condition exists and is `True`.
 pub fn is_true(conditions: &[Condition], type_: &str) -> bool {
     find(conditions, type_).is_some_and(|condition| condition.status == ConditionStatus::True)
 }

@@ -1,4 +1,4 @@
-//! What every controller has at hand.
+//! State shared by all controllers.
 
 use std::any::Any;
 use std::collections::HashMap;
@@ -23,34 +23,34 @@ use crate::error::{Backoff, Error};
 use crate::index::Index;
 use crate::names;
 
-/// The operator's own certificates live so long, and are made anew at half of it.
+/// Lifetime of the operator's client certificates. They are renewed at half of it.
 const CLIENT_CERT_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
-/// The API server takes no event whose note is longer, octets (events.k8s.io/v1).
+/// Maximum size of an event's note, in bytes (events.k8s.io/v1).
 const NOTE_BYTES_MAX: usize = 1024;
-/// Lists of resolvers whose clients are kept. Each edit of `dns.resolvers` adds one.
+/// Maximum number of resolver lists with a cached client. Each edit of `dns.resolvers` adds one.
 const RESOLVER_LISTS_MAX: usize = 256;
 
-/// See the module.
+/// State shared by all controllers.
 pub struct Context {
-    /// The API server.
+    /// The Kubernetes API client.
     pub client: Client,
-    /// Image of the nodes of clusters that name none.
+    /// The default node image, for clusters that specify none.
     pub node_image: String,
     /// Architectures on which nodes may run; empty for any.
     pub node_architectures: Vec<String>,
     /// See [`crate::settings::Run::test_clock`].
     pub test_clock: bool,
-    /// Pauses after errors.
+    /// Backoff state for failed reconciles.
     pub backoff: Backoff,
     /// Writes events.
     recorder: Recorder,
-    /// Where the operator's own certificates lie, a directory for each cluster.
+    /// Directory of the operator's client certificates, with one subdirectory per cluster.
     state_dir: PathBuf,
     queues: Mutex<HashMap<String, CachedQueueClient>>,
     /// All RelayDomains and signing keys.
     pub index: Index,
     caches: Caches,
-    /// By the resolvers that a cluster names.
+    /// DNS clients, keyed by a cluster's resolver list.
     authorities: Mutex<HashMap<Vec<String>, Arc<AuthoritativeResolver>>>,
 }
 
@@ -70,7 +70,7 @@ impl Caches {
     }
 }
 
-/// A queue that was asked before.
+/// A cached queue client.
 struct CachedQueueClient {
     client: QueueClient,
     ca: String,
@@ -79,7 +79,7 @@ struct CachedQueueClient {
 }
 
 impl Context {
-    /// With an empty directory for keys.
+    /// Creates the context. `state` is an empty directory for keys.
     pub fn new(
         client: Client,
         node_image: String,
@@ -104,13 +104,14 @@ impl Context {
         }
     }
 
-    /// The state that a controller keeps between reconciles, created empty on first use. Each controller defines a type of its own
-    /// for it, so the context depends on no controller.
+    /// The state that a controller keeps between reconciles, created empty on first use. Each
+    /// controller defines a type of its own for it, so the context depends on no controller.
     pub fn cache<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         self.caches.of_type()
     }
 
-    /// Who asks the DNS for a cluster: by the resolvers that it names, else by the system's.
+    /// Returns the DNS client for a cluster's resolvers, or for the system resolvers if the list is
+    /// empty.
     pub fn authorities(&self, resolvers: &[String]) -> Result<Arc<AuthoritativeResolver>, Error> {
         let mut known = self
             .authorities
@@ -137,7 +138,7 @@ impl Context {
         Ok(made)
     }
 
-    /// Asks a queue as its operator.
+    /// Returns a queue client with the operator role.
     pub fn queue(
         &self,
         namespace: &str,
@@ -159,7 +160,7 @@ impl Context {
         let problem = |error: std::io::Error| {
             Error::Queue(format!("cannot write {}: {error}", dir.display()))
         };
-        // A key lies in it.
+        // The directory holds a private key.
         let mut private = std::fs::DirBuilder::new();
         private
             .recursive(true)
@@ -196,7 +197,7 @@ impl Context {
         Ok(client)
     }
 
-    /// Tells people what was done, in the object's events.
+    /// Publishes a Normal event on the object.
     pub async fn info<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
@@ -206,7 +207,7 @@ impl Context {
         self.event(object, EventType::Normal, reason, note).await;
     }
 
-    /// Tells people what could not be done.
+    /// Publishes a Warning event on the object.
     pub async fn warn<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
@@ -230,7 +231,7 @@ impl Context {
             action: reason.into(),
             secondary: None,
         };
-        // An event that is lost loses nobody's mail.
+        // A lost event does not affect mail, so only log the error.
         if let Err(error) = self.recorder.publish(&event, &object.object_ref(&())).await {
             tracing::warn!(%error, reason, "an event could not be written");
         }

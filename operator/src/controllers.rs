@@ -1,4 +1,5 @@
-//! Who watches what. One controller for each kind; what they own, or what they look at ([`watch_mapping`]), wakes them.
+//! Sets up one controller per kind. Changes to the objects that a controller owns or depends on
+//! ([`watch_mapping`]) trigger it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,18 +30,19 @@ use crate::watch_mapping::{
 };
 use crate::{account, cluster, config, domain, kinds, names, node_pool, pki, queue_pool, ssa};
 
-/// Objects of one kind that are worked on at once.
+/// Maximum concurrent reconciles per kind.
 const CONCURRENCY: u16 = 8;
-/// Domains whose keys are looked at at once: most of the time a look waits for name servers.
+/// Maximum concurrent domain reconciles. It is higher because they mostly wait for name servers.
 const DOMAIN_CONCURRENCY: u16 = 64;
-/// Several changes in a row are one.
+/// Changes within this time trigger a single reconcile.
 const DEBOUNCE: Duration = Duration::from_millis(50);
 const _: () = assert!(DEBOUNCE.as_millis() < index::WAKE_INTERVAL.as_millis());
 const _: () = assert!(domain::NAMESPACE_CONCURRENCY < DOMAIN_CONCURRENCY as usize);
-/// A watch is opened anew after this many seconds: load balancers drop connections that are silent for four minutes.
+/// Watches are reopened after this many seconds, because load balancers drop connections that are
+/// idle for four minutes.
 const WATCH_SECONDS: u32 = 200;
 
-/// Runs all controllers until `stop`, then lets what is under way finish.
+/// Runs all controllers until `stop` is cancelled, then lets running reconciles finish.
 pub async fn run(
     client: Client,
     context: impl FnOnce(index::Index) -> Context,
@@ -56,7 +58,7 @@ pub async fn run(
         sinks: kinds::if_installed(watches.api()).await,
         pools: watches.api(),
     };
-    // Names and versions only: what people's Secrets hold is asked for where something names them.
+    // Watch metadata only. A Secret's contents are fetched only if a resource references it.
     let secrets = watcher::watcher(watches.api(), watches.all()).default_backoff();
     let (index, declared) = index::start_watches(kinds, secrets, watches.all());
     let context = Arc::new(context(index));
@@ -68,7 +70,7 @@ pub async fn run(
     };
     let clusters = watches
         .controller::<RelayCluster>()
-        // Nobody owns what nodes trust while a queue may need it longer than the cluster is there.
+        // The trust bundle has no owner while a queue may need it after the cluster is deleted.
         .watches(
             watches.api::<ConfigMap>(),
             watches.managed(),
@@ -79,7 +81,8 @@ pub async fn run(
                 reference(cluster, file.namespace()).filter(|_| of_cluster)
             },
         )
-        // Nobody owns a CA or a sealing key that outlives its cluster; one that is gone is made anew at once.
+        // A CA or sealing key that outlives its cluster has no owner. Watch them so that a deleted
+        // one is recreated immediately.
         .watches(watches.api::<Secret>(), of_type(pki::CA_TYPE), its_cluster)
         .watches(
             watches.api::<Secret>(),
@@ -124,7 +127,7 @@ pub async fn run(
         &stop,
         |object, context| Box::pin(config::reconcile(object, context)),
     );
-    // More at once than elsewhere: one who waits for a dead name server must not hold up the others.
+    // Use higher concurrency, so that a dead name server does not block other domains.
     let keys = Config::default()
         .concurrency(DOMAIN_CONCURRENCY)
         .debounce(DEBOUNCE);
@@ -156,7 +159,8 @@ pub async fn run(
     Ok(())
 }
 
-/// Whether they count is judged with all that is declared of their cluster, in `config`: here it is said of those that have none.
+/// Runs the controller that reports accounts whose cluster is missing. Acceptance is decided in
+/// `config`.
 async fn accounts(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
     if !context.index.has_accounts {
         return kinds::restart_when_installed(&watches.api::<SubmissionAccount>(), stop).await;
@@ -169,7 +173,7 @@ async fn accounts(watches: &Watches, context: &Arc<Context>, stop: &Cancellation
     .await;
 }
 
-/// The same for EventSinks.
+/// Runs the controller that reports EventSinks whose cluster is missing.
 async fn sinks(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
     if !context.index.has_sinks {
         return kinds::restart_when_installed(&watches.api::<EventSink>(), stop).await;
@@ -185,7 +189,7 @@ async fn sinks(watches: &Watches, context: &Arc<Context>, stop: &CancellationTok
 async fn edges(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
     let edges = watches.controller::<EdgePool>();
     let woken = of_same_cluster(edges.store(), edge_home, cluster_key);
-    // They accept mail into another queue when theirs is to go.
+    // Edges switch to another queue when theirs is being removed.
     let moved = of_same_cluster(edges.store(), edge_home, queue_home);
     let edges = edges
         .owns(watches.api::<Deployment>(), watches.managed())
@@ -204,11 +208,11 @@ async fn deliveries(watches: &Watches, context: &Arc<Context>, stop: &Cancellati
     let home = |pool: &DeliveryPool| watch_mapping::home(pool, &pool.spec.cluster_ref);
     let deliveries = watches.controller::<DeliveryPool>();
     let woken = of_same_cluster(deliveries.store(), home, cluster_key);
-    // They are told what the edges are called.
+    // Delivery nodes are configured with the edges' names.
     let named = of_same_cluster(deliveries.store(), home, edge_home);
-    // And whether they are needed longer than their pool is there.
+    // The queue determines whether delivery nodes must outlive their pool.
     let needed = of_same_cluster(deliveries.store(), home, queue_home);
-    // Nobody owns them where they may be needed longer than their pool is there.
+    // These objects have no owner when they may need to outlive their pool.
     let deliveries = deliveries
         .watches(
             watches.api::<Deployment>(),
@@ -253,7 +257,7 @@ async fn queues(watches: &Watches, context: &Arc<Context>, stop: &CancellationTo
     .await;
 }
 
-/// The DeliveryPool that an object was made for.
+/// Returns the DeliveryPool that an object was created for.
 fn delivery_pool_of<K: ResourceExt>(object: K) -> Option<ObjectRef<DeliveryPool>> {
     let labels = object.labels();
     let component = labels.get("app.kubernetes.io/component")?;
@@ -278,7 +282,7 @@ fn reference(cluster: &str, namespace: Option<String>) -> Option<ObjectRef<Relay
     Some(ObjectRef::new(cluster).within(&namespace?))
 }
 
-/// Where the controllers look.
+/// Builds APIs and watches for the watched namespace, or for all namespaces.
 struct Watches {
     client: Client,
     namespace: Option<String>,
@@ -299,7 +303,7 @@ impl Watches {
         watcher::Config::default().timeout(WATCH_SECONDS)
     }
 
-    /// Only what the operator made itself: Secrets of others are nobody's business here.
+    /// Returns a watch config that selects only objects managed by the operator.
     fn managed(&self) -> watcher::Config {
         let managed = format!("app.kubernetes.io/managed-by={}", names::MANAGED_BY);
         self.all().labels(&managed)
@@ -322,10 +326,10 @@ impl Watches {
     }
 }
 
-/// Brings one object to what is declared.
+/// Reconciles one object.
 type Reconcile<K> = fn(Arc<K>, Arc<Context>) -> BoxFuture<'static, Result<Action, Error>>;
 
-/// Runs one controller to its end.
+/// Runs one controller until shutdown.
 async fn run_controller<K>(
     controller_id: ssa::Controller,
     controller: Controller<K>,
@@ -378,7 +382,7 @@ async fn run_controller<K>(
                 Err(controller::Error::ObjectNotFound(gone)) if kind == "RelayCluster" => {
                     crate::telemetry::forget_cluster(gone.namespace.as_deref(), &gone.name);
                 }
-                // What reconciling met was logged above.
+                // Reconcile errors were already logged above.
                 Err(error) => tracing::debug!(kind, %error, "a controller's turn ended"),
                 Ok(_) => {}
             }
@@ -387,7 +391,8 @@ async fn run_controller<K>(
         .await;
 }
 
-/// What failures in a row are counted by. Two controllers look after RelayClusters: what one of them can do says nothing of the other.
+/// Returns an object's backoff key. It includes the controller, because two controllers reconcile
+/// RelayClusters and fail independently.
 fn key<K: Resource<DynamicType = ()>>(controller_id: ssa::Controller, object: &K) -> String {
     let meta = object.meta();
     format!(

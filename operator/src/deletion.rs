@@ -6,7 +6,7 @@ use kube::api::{Api, DeleteParams};
 use crate::error::Error;
 use crate::names;
 
-/// Deletes what may not be there.
+/// Deletes an object, ignoring a 404.
 pub async fn delete<K>(api: &Api<K>, name: &str) -> Result<(), Error>
 where
     K: Clone + serde::de::DeserializeOwned + std::fmt::Debug,
@@ -18,7 +18,8 @@ where
     }
 }
 
-/// Deletes what may not be there, if the operator made it: people give such names too.
+/// Deletes an object if it exists and the operator manages it. A user's object may have the same
+/// name.
 pub async fn delete_own<K>(api: &Api<K>, name: &str) -> Result<(), Error>
 where
     K: kube::Resource + Clone + serde::de::DeserializeOwned + std::fmt::Debug,

@@ -1,14 +1,14 @@
-//! Metrics of the operator: `/metrics` and `docs/reference/metrics.md` show these texts. A test holds every metric that the crate uses
-//! against this file.
+//! The operator's metric descriptions, shown in `/metrics` and `docs/reference/metrics.md`. A test
+//! checks that every metric the crate uses is listed here.
 
-/// Name, labels with the values that they take where those are few, and meaning.
+/// A metric's name, its labels (with their values, if few) and its description.
 type Metric = (
     &'static str,
     &'static [(&'static str, &'static str)],
     &'static str,
 );
 
-/// Go up and down.
+/// The operator's gauges.
 pub const GAUGES: &[Metric] = &[
     (
         "postroad_build_info",
@@ -36,7 +36,7 @@ pub const GAUGES: &[Metric] = &[
 pub const KEY_PHASES: &str =
     "`Pending`, `Published`, `Active`, `Retiring`, `Retired`, `Revoked`, `Failed`";
 
-/// Only grow.
+/// The operator's counters.
 pub const COUNTERS: &[Metric] = &[
     (
         "postroad_operator_dkim_transitions_total",
@@ -50,7 +50,7 @@ pub const COUNTERS: &[Metric] = &[
     ),
 ];
 
-/// Tells the recorder that is installed.
+/// Registers the metric descriptions with the installed recorder.
 pub fn describe_metrics() {
     for (name, _, meaning) in GAUGES {
         metrics::describe_gauge!(*name, *meaning);

@@ -1,5 +1,5 @@
-//! RelayDomain: whether its owner agreed to it, and the life of its signing keys. Whether it counts is judged together with all
-//! others, in `config`.
+//! RelayDomain controller: verifies domain ownership and manages DKIM keys. Acceptance is decided
+//! in `config`, together with all other domains.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,27 +22,27 @@ use crate::error::Error;
 use crate::ssa::{self, Controller};
 use crate::{dkim_key, lookup, namespace_and_name};
 
-/// What waits for another controller, or for a person, looks again so soon.
+/// Requeue interval while waiting for another controller or a user.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// Domains that are looked at again in a second, all of them together, at most: each look asks the API server for some six objects
-/// and name servers for two records. A thousand whose records nobody published yet would else take all turns of the controller,
-/// which gives them in no order, and some got none for as long as it went on.
+/// Maximum periodic reconciles per second across all domains. Each one reads about six objects and
+/// two DNS records. The controller schedules in no particular order, so without this limit a
+/// thousand domains with unpublished records could starve others.
 const RECONCILES_PER_SECOND: u32 = 10;
-/// Nothing is to be done.
+/// Requeue interval when there is nothing to do.
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Domains of one namespace that are reconciled at once. Its name servers decide how long each
-/// takes, so some of the controller's turns must remain for other namespaces.
+/// Maximum concurrent reconciles per namespace. A namespace's name servers determine how long each
+/// takes, so some capacity must remain for other namespaces.
 pub const NAMESPACE_CONCURRENCY: usize = 48;
-/// The least pause of a domain that found its namespace's turns taken.
+/// Minimum requeue delay for a domain whose namespace is at its concurrency limit.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The reconciles under way, counted by namespace as references to one value.
+/// Counts running reconciles per namespace, as the reference count of an `Arc`.
 #[derive(Default)]
 struct NamespaceLimiter(Mutex<HashMap<String, Arc<()>>>);
 
 impl NamespaceLimiter {
-    /// Takes a turn, which ends when it is dropped.
+    /// Acquires a permit, which is released on drop. Returns `None` at the namespace's limit.
     fn take(&self, namespace: &str) -> Option<Arc<()>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, turns| Arc::strong_count(turns) > 1);
@@ -51,13 +51,13 @@ impl NamespaceLimiter {
     }
 }
 
-/// Brings one domain a step on.
+/// Reconciles one RelayDomain.
 pub async fn reconcile(domain: Arc<RelayDomain>, context: Arc<Context>) -> Result<Action, Error> {
     let Some(_turn) = context
         .cache::<NamespaceLimiter>()
         .take(namespace_and_name(&*domain)?.0)
     else {
-        // Spread out, so that they keep the free turns busy and do not all return together.
+        // Add jitter, so that retries keep the free permits busy and do not all arrive together.
         let spread = min_resync_interval(context.index.domains.len()) / RECONCILES_PER_SECOND;
         return Ok(Action::requeue(
             BUSY_RETRY_DELAY + spread.mul_f64(rand::random()),
@@ -83,13 +83,14 @@ pub async fn reconcile(domain: Arc<RelayDomain>, context: Arc<Context>) -> Resul
     ))
 }
 
-/// The pause that each of so many domains takes between two looks of its own; a change is looked at at once.
+/// Returns the minimum interval between periodic reconciles of one domain, given the number of
+/// domains. Changes are still handled immediately.
 fn min_resync_interval(domains: usize) -> Duration {
     let domains = u32::try_from(domains).unwrap_or(u32::MAX);
     Duration::from_secs(1).saturating_mul(domains) / RECONCILES_PER_SECOND
 }
 
-/// A domain of no cluster is judged by nobody.
+/// Writes the status of a domain whose cluster is missing, which the config controller never sees.
 async fn report_missing_cluster(
     context: &Context,
     domain: &RelayDomain,
@@ -104,11 +105,13 @@ async fn report_missing_cluster(
     let status = json!({"observedGeneration": generation, "conditions": conditions});
     let (namespace, name) = namespace_and_name(domain)?;
     let api: Api<RelayDomain> = Api::namespaced(context.client.clone(), namespace);
-    // In the name of who judges: it writes the same fields once there is a cluster.
+    // Use the config controller's field manager, because it writes the same fields once the cluster
+    // exists.
     Ok(ssa::apply_status(&api, Controller::Config, name, &status).await?)
 }
 
-/// What is said of an object whose RelayCluster, by namespace and name, is not there; `None`: it stands there already.
+/// Returns the conditions for an object whose RelayCluster does not exist, or `None` if they are
+/// already set.
 pub fn missing_cluster_conditions(
     before: &[Condition],
     generation: Option<i64>,
@@ -127,8 +130,9 @@ pub fn missing_cluster_conditions(
     Some(conditions.finish(&[]))
 }
 
-/// Looks for the record by which the domain's owner agrees; says whether nothing is missing. What was seen once stays: no
-/// time-out, and no hand that tidies a zone, takes a domain's mail away. A claim ends with its RelayDomain.
+/// Checks the domain's ownership TXT record and returns whether ownership is verified or not
+/// required. Verification is permanent, so a timeout or a zone cleanup cannot stop the domain's
+/// mail. It ends when the RelayDomain is deleted.
 async fn verify_ownership(
     context: &Context,
     domain: &RelayDomain,
@@ -140,7 +144,7 @@ async fn verify_ownership(
         domain.metadata.generation,
         Timestamp::now(),
     );
-    // Nobody owns every domain.
+    // Ownership of the catch-all domain `*` cannot be verified.
     let required = cluster.spec.access.ownership() == DomainOwnership::DNS
         && domain.spec.domain != EVERY_DOMAIN;
     let was_verified = is_true(&before.conditions, "OwnershipVerified");
@@ -160,7 +164,7 @@ async fn verify_ownership(
             .as_ref()
             .and_then(|status| status.cluster_id.as_deref());
         let id = id.and_then(|text| uuid::Uuid::parse_str(text).ok());
-        // Who is not admitted is not looked for: the DNS would be asked at a stranger's wish.
+        // Skip namespaces that are not admitted, so that they cannot trigger DNS queries.
         let admitted = find(&before.conditions, "Accepted")
             .is_none_or(|old| old.reason != Reason::NamespaceNotAllowed.text());
         let (Some(id), true) = (id, admitted) else {
@@ -236,7 +240,7 @@ async fn check_ownership_record(
     name: &str,
     value: &str,
 ) -> Result<(DnsState, Vec<String>), Error> {
-    /// Texts that are shown, and bytes of each.
+    /// Maximum number of TXT values shown, and maximum bytes of each.
     const SHOWN: (usize, usize) = (4, 512);
     let authorities = context.authorities(&cluster.spec.dns.resolvers)?;
     Ok(match authorities.txt_by_resolver(name).await {

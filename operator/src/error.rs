@@ -1,55 +1,56 @@
-//! Why a reconcile failed, and when to try again.
+//! Reconcile errors and retry backoff.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// See the module.
+/// The reason why a reconcile failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The API server did not answer, or refused.
+    /// A request to the API server failed.
     #[error("the API server: {0}")]
     Api(#[from] kube::Error),
-    /// A certificate could not be made.
+    /// A certificate could not be generated.
     #[error("{0}")]
     Pki(#[from] proto::pki::PkiError),
-    /// What is in the Secret of a CA is none.
+    /// The named CA Secret holds no valid CA.
     #[error(
         "the Secret {0} holds no CA: restore it from a backup, or delete it to get a new CA, which all nodes take up by themselves \
          within a minute or two; until then those that have it and those that do not yet open no new connections to one another"
     )]
     BadCa(String),
-    /// The queue did not answer, or refused.
+    /// A request to the queue failed.
     #[error("the queue: {0}")]
     Queue(String),
-    /// The DNS cannot be asked.
+    /// A DNS client could not be created.
     #[error("the DNS: {0}")]
     Dns(String),
-    /// It is not done, and trying again changes nothing.
+    /// The operation was rejected, and retrying will not help.
     #[error("{0}")]
     Refused(String),
     /// Another controller has to do something first.
     #[error("{0}")]
     NotYet(String),
-    /// A bug of this program.
+    /// A bug in the operator.
     #[error("{0}; this is a bug in the operator")]
     Internal(String),
-    /// An object that this program made is none, by its own types.
+    /// An object that the operator built does not match its type.
     #[error("an object could not be written: {0}; this is a bug in the operator")]
     Object(#[from] serde_json::Error),
 }
 
-/// The first pause after an error.
+/// The delay after the first failure.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// The longest one.
+/// The maximum delay.
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
-/// How often each object failed in a row: pauses double.
+/// Exponential backoff, based on each object's consecutive failures.
 #[derive(Debug, Default)]
 pub struct Backoff(Mutex<HashMap<String, u32>>);
 
 impl Backoff {
-    /// It failed: how long to wait. `jitter`, from 0 to 1, spreads those that failed together.
+    /// Records a failure and returns the delay. `jitter` is a random number from 0 to 1 that adds
+    /// jitter.
     pub fn failed(&self, object: &str, jitter: f64) -> Duration {
         let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let count = failures.entry(object.to_owned()).or_default();
@@ -60,7 +61,7 @@ impl Backoff {
         pause.mul_f64(0.75 + jitter / 2.0)
     }
 
-    /// It worked.
+    /// Resets an object's backoff after a success.
     pub fn reset(&self, object: &str) {
         let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         failures.remove(object);

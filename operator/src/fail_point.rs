@@ -1,19 +1,20 @@
-//! Ends the operator where a test wants it to: right after a write, as if the machine had died there. What was written stays, and
-//! nothing that would have followed is.
+//! Fail points for tests. They exit the operator right after a write, simulating a machine crash.
 
 use std::fs::OpenOptions;
 use std::io::Write;
 use std::process::exit;
 
-/// `all`, or names of writes with commas between them. A step that finds a write made does not make it again, so the operator dies
-/// once of each and comes on all the same.
+/// Environment variable holding `all` or a comma-separated list of write names. Completed writes
+/// are not repeated, so the operator crashes once per write and still makes progress.
 const VARIABLE: &str = "POSTROAD_FAIL_POINTS";
-/// After which writes it ended, a line each. It lasts as long as the pod; of the process that ended the kubelet may forget all at once.
+/// File that records each triggered fail point on its own line. It lasts as long as the pod,
+/// whereas the kubelet may forget an exited process immediately.
 const LOG_FILE: &str = "/run/postroad/died-after";
-/// How the process ends then: nothing else of it ends so.
+/// The exit code, which only fail points use.
 const EXIT_CODE: i32 = 86;
 
-/// Ends the process if it is to end after this write, which changed something.
+/// Exits if a fail point is enabled for this write. Call it only after a write that changed
+/// something.
 pub fn after(write: &str) {
     let Ok(named) = std::env::var(VARIABLE) else {
         return;

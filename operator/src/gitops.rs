@@ -60,7 +60,8 @@ fn missing_protection(meta: &ObjectMeta) -> Option<Value> {
         return None;
     }
     let mut changes = Value::Null;
-    // Another value is not ours: the object is in Git, and its tool would restore the label.
+    // A different value was set by someone else: the object is in Git, and the GitOps tool would
+    // restore the label.
     if label(INSTANCE).is_some() && label(INSTANCE) == label(CLUSTER) {
         changes["labels"][INSTANCE] = Value::Null;
     }
@@ -80,7 +81,8 @@ fn missing_protection(meta: &ObjectMeta) -> Option<Value> {
     (!changes.is_null()).then(|| json!({"metadata": changes}))
 }
 
-/// `Prune` of `Prune=false`. Options without a value exclude each other, so they share one key.
+/// Returns an option's key, such as `Prune` for `Prune=false`. Options without a value are mutually
+/// exclusive, so they share one key.
 fn key(option: &str) -> &str {
     option.split_once('=').map_or("", |(key, _)| key.trim())
 }

@@ -1,10 +1,10 @@
-//! What a relay is called in the world, and what it costs to have no name.
+//! Checks the relay's public hostname and explains the consequences of not having one.
 
 use resource::{DeliveryPool, HostnameCandidates, RelayCluster, parse_hostname};
 
 use crate::conditions::Reason;
 
-/// What the condition `HostnameQualified` says of a cluster with these pools.
+/// Returns the `HostnameQualified` condition for a cluster with these pools.
 pub fn hostname_condition(
     cluster: &RelayCluster,
     delivery: &[DeliveryPool],

@@ -1,4 +1,4 @@
-//! `/livez`, `/readyz` and `/metrics` over HTTP, on leaders and all others alike.
+//! Serves `/livez`, `/readyz` and `/metrics` over HTTP on every replica, leader or not.
 
 use std::net::SocketAddr;
 
@@ -11,7 +11,7 @@ use axum::routing::get;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::net::TcpListener;
 
-/// Binds, and serves until the process ends.
+/// Binds `address` and serves in the background until the process exits.
 pub async fn serve(address: SocketAddr, metrics: PrometheusHandle) -> anyhow::Result<()> {
     let listener = proto::listen::bind(address).and_then(TcpListener::from_std);
     let listener = listener.with_context(|| {

@@ -1,4 +1,4 @@
-//! Which kinds the API server knows: a watch of one that it does not know would only try again for ever.
+//! Checks which CRDs the API server has. A watch on a missing one would retry forever.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use resource::RelayCluster;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
-/// How often a kind is looked for that is not there yet.
+/// Poll interval for a missing CRD.
 const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 10_000 });
 
-/// Fails, with what to do, when the kinds are not there.
+/// Fails with installation advice if the CRDs are missing.
 pub async fn check(clusters: &Api<RelayCluster>) -> anyhow::Result<()> {
     let one = ListParams::default().limit(1);
     clusters.list(&one)
@@ -28,7 +28,8 @@ pub trait Kind:
 
 impl<K: kube::Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug> Kind for K {}
 
-/// The API of a kind, if the API server has it. An operator that was upgraded without its CRDs works without the kind.
+/// The API of a kind, if the API server has it. An operator that was upgraded without its CRDs
+/// works without the kind.
 pub async fn if_installed<K: Kind>(api: Api<K>) -> Option<Api<K>> {
     let knows = is_installed(&api).await;
     if !knows {
@@ -48,8 +49,8 @@ async fn is_installed<K: Kind>(api: &Api<K>) -> bool {
     }
 }
 
-/// Ends the program in order once the kind is there: Kubernetes starts it again, and then it watches the kind. An upgrade may bring
-/// the kind a moment after the operator.
+/// Triggers a graceful shutdown once the CRD appears. Kubernetes then restarts the operator, which
+/// watches the kind. An upgrade may install the CRD just after the operator starts.
 pub async fn restart_when_installed<K: Kind>(api: &Api<K>, stop: &CancellationToken) {
     let come = async {
         loop {

@@ -1,8 +1,8 @@
-//! Leader election: of all replicas of the operator, the one that holds a Lease works.
+//! Leader election. Only the operator replica that holds the Lease runs the controllers.
 //!
-//! [`decide`] is pure: it says what to do about the record that was read. What counts is for how long *this* process has seen
-//! the same record, by its own monotonic clock; the holder's clock is never compared with ours. Whoever cannot renew in
-//! time stops the process, so that two never work at once.
+//! [`decide`] is pure. It depends on how long *this* process has seen the same record, by its own
+//! monotonic clock. The holder's clock is never compared with ours. A holder that cannot renew in
+//! time exits, so two replicas never run at once.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,8 @@ use tokio_util::sync::CancellationToken;
 /// Name of the Lease, in the operator's namespace.
 const NAME: &str = "postroad-leader";
 
-/// Name of the Lease of an operator that works in this one namespace only, if any: several of these may live together.
+/// Returns the Lease name. An operator limited to one namespace gets its own, so that several can
+/// coexist.
 fn name(watched: Option<&str>) -> String {
     match watched {
         Some(namespace) => format!("{NAME}-{namespace}"),
@@ -26,43 +27,45 @@ fn name(watched: Option<&str>) -> String {
 
 /// Others take over when the record has not changed for this long.
 const LEASE_DURATION: Duration = Duration::from_secs(15);
-/// The holder stops when it could not renew for this long: before anyone may take over.
+/// The holder exits if it cannot renew for this long, which is before another replica may take
+/// over.
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 /// How often the holder renews.
 const RENEW_EVERY: Duration = Duration::from_secs(5);
-/// How often everyone else looks, and the holder tries again.
+/// Interval at which other replicas poll the Lease, and at which the holder retries.
 const RETRY_EVERY: Duration = Duration::from_secs(2);
-/// A request that takes longer is as good as lost: another try must fit into the deadline.
+/// Request timeout. It leaves time for another attempt before the deadline.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 const _: () = assert!(RENEW_DEADLINE.as_secs() < LEASE_DURATION.as_secs());
 const _: () = assert!(RENEW_EVERY.as_secs() + REQUEST_TIMEOUT.as_secs() < RENEW_DEADLINE.as_secs());
 
-/// The Lease as it was read, and since when it reads like that.
+/// The Lease as last read, and when this version was first seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObservedLease {
-    /// Who holds it; empty: given up.
+    /// The holder's identity. Empty if the Lease was released.
     holder: String,
-    /// Changes with every write.
+    /// The resource version, which changes with every write.
     version: String,
-    /// For how long the holder wants it.
+    /// The lease duration that the holder set.
     duration: Duration,
     /// When this process first read this version.
     since: Instant,
 }
 
-/// What to do about the Lease.
+/// The next action on the Lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseAction {
-    /// Write our name: it is free, or its holder is silent.
+    /// Take the Lease, because it is free or has expired.
     Acquire,
-    /// Write again: it is ours.
+    /// Renew the Lease, which this replica holds.
     Renew,
-    /// Somebody else holds it.
+    /// Another replica holds the Lease.
     Wait,
 }
 
-/// Decides on the record that was seen last; `None`: there is none yet.
+/// Chooses the next action from the last observed Lease. `seen` is `None` if the Lease does not
+/// exist yet.
 pub fn decide(seen: Option<&ObservedLease>, me: &str, now: Instant) -> LeaseAction {
     match seen {
         None => LeaseAction::Acquire,
@@ -73,21 +76,21 @@ pub fn decide(seen: Option<&ObservedLease>, me: &str, now: Instant) -> LeaseActi
     }
 }
 
-/// Waits until this replica leads; false when the election ended before. What the channel lends must not outlive this
-/// function: while it is held, the election cannot write, and so not renew.
+/// Waits until this replica is the leader. Returns false if the election ends first. The channel's
+/// read guard must not outlive this function, because it would block the election from renewing.
 pub async fn wait_for_leadership(leading: &mut watch::Receiver<bool>) -> bool {
     leading.wait_for(|leads| *leads).await.is_ok()
 }
 
-/// Why this replica must not work any more.
+/// The reason why this replica lost leadership.
 #[derive(Debug, thiserror::Error)]
 pub enum LeadershipLost {
-    /// No write came through in time; somebody else may take over soon.
+    /// No renewal succeeded in time, so another replica may take over soon.
     #[error(
         "its Lease could not be renewed for {RENEW_DEADLINE:?}: {0}; another replica takes over, this one starts again"
     )]
     Silent(String),
-    /// Somebody else wrote their name.
+    /// Another replica took the Lease.
     #[error(
         "its Lease was taken by {0}, which happens after a long pause of this process; it starts again"
     )]
@@ -100,13 +103,13 @@ pub struct Election {
     name: String,
     me: String,
     seen: Option<ObservedLease>,
-    /// When our last write came through.
+    /// When this replica's last successful write was sent.
     renewed: Option<Instant>,
 }
 
 impl Election {
-    /// `watched`: the one namespace to work in. `me` must be unlike the name of any other replica, and of this one before it
-    /// started again.
+    /// Creates an election. `watched` is the only namespace that the operator manages, if limited.
+    /// `me` must be unique across replicas and restarts.
     pub fn new(client: Client, namespace: &str, watched: Option<&str>, me: String) -> Election {
         Election {
             api: Api::namespaced(client, namespace),
@@ -117,7 +120,8 @@ impl Election {
         }
     }
 
-    /// Takes part until `stop`, then gives the Lease up. `leading` turns true once and never back: who loses the Lease ends.
+    /// Runs the election until `stop` is cancelled, then releases the Lease. `leading` never goes
+    /// back to false, because a replica that loses the Lease exits.
     pub async fn run(
         mut self,
         leading: watch::Sender<bool>,
@@ -161,7 +165,7 @@ impl Election {
         Ok(())
     }
 
-    /// Fails when this replica led and must not any more.
+    /// Fails if this replica was the leader and has lost the Lease.
     fn check(&self, problem: Option<&str>) -> Result<(), LeadershipLost> {
         let Some(renewed) = self.renewed else {
             return Ok(());
@@ -178,19 +182,19 @@ impl Election {
         Ok(())
     }
 
-    /// Reads the Lease and writes it, if that is ours to do.
+    /// Reads the Lease, and acquires or renews it if allowed.
     async fn step(&mut self) -> kube::Result<()> {
         let found = self.api.get_opt(&self.name).await?;
         self.observe(found.as_ref());
         if decide(self.seen.as_ref(), &self.me, Instant::now()) == LeaseAction::Wait {
             return Ok(());
         }
-        // By the time of sending: what is later than that is not known.
+        // Use the send time, because the exact time of the write is unknown.
         let sent = Instant::now();
         let record = self.record(found.as_ref());
         let written = match &found {
             None => self.api.create(&PostParams::default(), &record).await,
-            // With the version that was read: whoever wrote in between has won.
+            // The write carries the version that was read, so a concurrent writer wins.
             Some(_) => {
                 self.api
                     .replace(&self.name, &PostParams::default(), &record)
@@ -235,12 +239,13 @@ impl Election {
         });
     }
 
-    /// The Lease with our name in it.
+    /// Builds the Lease with this replica as its holder.
     fn record(&self, before: Option<&Lease>) -> Lease {
         record(&self.name, &self.me, before)
     }
 
-    /// Gives the Lease up, so that the next one need not wait. A failure only costs that wait.
+    /// Releases the Lease, so that the next leader need not wait for it to expire. A failure only
+    /// costs that wait.
     async fn release(mut self) {
         if self.renewed.is_none() {
             return;
@@ -275,7 +280,7 @@ impl Election {
     }
 }
 
-/// The Lease of this name, held by `me` from now on: `before` written again, or a new one.
+/// Builds the Lease `name` with `me` as its holder, by updating `before` or creating a new one.
 fn record(name: &str, me: &str, before: Option<&Lease>) -> Lease {
     let now = MicroTime(jiff::Timestamp::now());
     let old = before
@@ -349,7 +354,8 @@ mod tests {
         );
     }
 
-    /// An operator of one namespace made the Lease of the others, never found its own, and led for ten seconds in its life.
+    /// A single-namespace operator must create the Lease under the name it reads, or it loses
+    /// leadership after ten seconds.
     #[test]
     fn created_lease_uses_the_namespaced_name() {
         let mine = name(Some("mail"));
@@ -365,7 +371,7 @@ mod tests {
         let (election, mut leading) = watch::channel(false);
         election.send_replace(true);
         assert!(wait_for_leadership(&mut leading).await);
-        // On a thread of its own: a lock that is held would stop the test as well.
+        // Use a separate thread, because a held lock would otherwise block the test too.
         let renewed = std::thread::spawn(move || election.send_replace(true));
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert!(

@@ -94,7 +94,7 @@ async fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Errors quote what they do not understand, which may be a key.
+            // Errors quote invalid input, which may contain a key.
             eprintln!(
                 "postroad-operator: {}",
                 keys::redact_keys(&format!("{error:#}"))
@@ -104,7 +104,7 @@ async fn main() -> ExitCode {
     }
 }
 
-/// All CustomResourceDefinitions as one stream of documents; JSON is YAML.
+/// Prints all CustomResourceDefinitions as a YAML stream of JSON documents.
 fn print_crds() -> anyhow::Result<()> {
     for crd in resource::crds() {
         println!("---\n{}", serde_json::to_string_pretty(&crd)?);
@@ -114,7 +114,7 @@ fn print_crds() -> anyhow::Result<()> {
 
 async fn run(settings: Run) -> anyhow::Result<()> {
     telemetry::start_logs(settings.log_format);
-    // Two providers may be in the tree, one is ours: without this rustls would not know which.
+    // The dependency tree may contain two crypto providers, so rustls needs an explicit choice.
     if rustls::crypto::aws_lc_rs::default_provider()
         .install_default()
         .is_err()
@@ -130,12 +130,12 @@ async fn run(settings: Run) -> anyhow::Result<()> {
 
     let stop = CancellationToken::new();
     stop_on_signals(stop.clone())?;
-    // Unlike any other, also unlike the same pod's before its container was started again.
+    // The identity must be unique, even across container restarts in the same pod.
     let me = format!("{}_{}", settings.pod, uuid::Uuid::new_v4());
     let watched = settings.watch_namespace.as_deref();
     let election = lease::Election::new(client.clone(), &settings.namespace, watched, me);
     let (leading, mut leads) = watch::channel(false);
-    // The Lease is given up only when nobody works any more.
+    // Release the Lease only after all controllers have stopped.
     let idle = CancellationToken::new();
     let election = tokio::spawn(election.run(leading, idle.clone()));
 
@@ -152,14 +152,14 @@ async fn run(settings: Run) -> anyhow::Result<()> {
                     let with = |index| Context::new(client.clone(), settings.node_image, settings.node_architectures, settings.test_clock, recorder, settings.state, index);
                     controllers::run(client.clone(), with, settings.watch_namespace, stop.clone()).await
                 }
-                // The election ended before it was won: it says why.
+                // The election ended before it was won. Its task reports the cause.
                 false => Ok(()),
             },
         }
     };
     tokio::select! {
         outcome = work => outcome?,
-        // Whoever loses the Lease stops at once, whatever is under way.
+        // On losing the Lease, stop immediately without finishing running work.
         lost = wait_for_election_end(election.abort_handle(), idle.clone()) => lost,
     }
     idle.cancel();
@@ -167,14 +167,14 @@ async fn run(settings: Run) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Until the election ended by itself.
+/// Waits until the election task has exited or `idle` is cancelled.
 async fn wait_for_election_end(election: tokio::task::AbortHandle, idle: CancellationToken) {
     while !election.is_finished() && !idle.is_cancelled() {
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     }
 }
 
-/// Namespace and name of an object that came from the API server.
+/// Returns the namespace and name of an object read from the API server.
 pub fn namespace_and_name<K: Resource>(object: &K) -> Result<(&str, &str), Error> {
     let meta = object.meta();
     match (meta.namespace.as_deref(), meta.name.as_deref()) {
@@ -185,7 +185,7 @@ pub fn namespace_and_name<K: Resource>(object: &K) -> Result<(&str, &str), Error
     }
 }
 
-/// SIGTERM and SIGINT end the program in order.
+/// Starts a graceful shutdown on SIGTERM or SIGINT.
 fn stop_on_signals(stop: CancellationToken) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for SIGINT")?;

@@ -1,42 +1,46 @@
-//! Names, labels and annotations of everything that the operator makes. One place, so that nobody writes one twice.
+//! Names, labels and annotations of all objects that the operator creates, each defined once.
 
 use serde_json::{Map, Value, json};
 
-/// What this operator made: `app.kubernetes.io/managed-by`.
+/// The operator's value of the `app.kubernetes.io/managed-by` label.
 pub const MANAGED_BY: &str = "postroad-operator";
-/// Label: the RelayCluster again. Argo CD tracks objects by it, so ownerless ones do not get it.
+/// Label: the RelayCluster's name. Argo CD tracks objects by this label, so ownerless objects do
+/// not get it.
 pub const INSTANCE: &str = "app.kubernetes.io/instance";
 /// Label: the RelayCluster that an object belongs to.
 pub const CLUSTER: &str = "postroad.dev/cluster";
 /// Label: the pool that an object belongs to.
 pub const POOL: &str = "postroad.dev/pool";
-/// Label of a queue node's objects: its node id.
+/// Label on a queue node's objects: the node id.
 pub const NODE_ID: &str = "postroad.dev/node-id";
-/// Label of a volume claim: the id of the queue whose data lies there.
+/// Label on a volume claim: the id of the queue whose data it holds.
 pub const CLUSTER_ID: &str = "postroad.dev/cluster-id";
-/// Label of Kubernetes' nodes, and of the pods that are bound to them.
+/// The zone label of Kubernetes nodes and of the pods bound to them.
 pub const ZONE: &str = "topology.kubernetes.io/zone";
-/// Label of queue pods that are in the queue: what the disruption budget counts.
+/// Label on queue pods that have joined the queue. The disruption budget counts these pods.
 pub const MEMBER: &str = "postroad.dev/member";
-/// Annotation of a volume claim: the first nodes of the queue, as `--initial-cluster` wants them. Only those nodes have it.
+/// Annotation on the volume claims of the initial queue nodes: the members for `--initial-cluster`.
 pub const INITIAL_CLUSTER: &str = "postroad.dev/initial-cluster";
-/// Annotation of a volume claim: it got a pod, so its queue may have begun and no first node is made any more.
+/// Annotation on a volume claim that has had a pod. The queue may have bootstrapped, so no more
+/// initial nodes are created.
 pub const USED: &str = "postroad.dev/used-by-node-id";
-/// Annotation of a volume claim whose node left the queue: its data is of no use any more, and its node id is never used again.
+/// Annotation on a volume claim whose node left the queue. Its data is obsolete, and its node id is
+/// never reused.
 pub const RETIRED: &str = "postroad.dev/retired-node-id";
-/// Annotation of a QueuePool on its way out: its mail may go with it.
+/// Annotation on a QueuePool that is being deleted: allows its mail to be discarded.
 pub const FORCE_FORGET: &str = "postroad.dev/force-forget";
-/// Annotation of the ConfigMap with what nodes trust: the RelayCluster as it was declared last, for a queue that outlives it.
+/// Annotation on the trust bundle ConfigMap: the last declared RelayCluster, for a queue that
+/// outlives the cluster.
 pub const LAST_DECLARED: &str = "postroad.dev/last-declared";
-/// Annotation of a pod: what it was made from. A pod with another one is replaced.
+/// Annotation on a pod: the hash of its template. A pod with an outdated hash is replaced.
 pub const TEMPLATE_HASH: &str = "postroad.dev/template-hash";
-/// Annotation of a pod: the image that was declared for it, whatever the cluster makes of it on the way.
+/// Annotation on a pod: the declared image, even if the cluster rewrites the container's image.
 pub const IMAGE: &str = "postroad.dev/image";
-/// Annotation of an edge pool's Deployment: what the pool does while it does not state `clientAddress`. Pools that are older than the
-/// field have none at first.
+/// Annotation on an edge pool's Deployment: the behavior when `clientAddress` is unset. Pools that
+/// predate the field start without it.
 pub const MISSING_CLIENT_ADDRESS: &str = "postroad.dev/missing-client-address";
-/// Annotation of an edge pool's Deployment: what listeners for applications do that do not state `auth`. Pools that are older than the
-/// field have none at first.
+/// Annotation on an edge pool's Deployment: the behavior of submission listeners whose `auth` is
+/// unset. Pools that predate the field start without it.
 pub const MISSING_AUTH: &str = "postroad.dev/missing-auth";
 /// Annotation of a RelayCluster: `true` allows restarts outside its maintenance windows.
 pub const IGNORE_WINDOWS: &str = "postroad.dev/ignore-maintenance-windows";
@@ -48,7 +52,7 @@ pub const PREVIOUS_IMAGE: &str = "postroad.dev/previous-image";
 pub const SAFE_TO_EVICT: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict";
 /// Annotation of a pod: local volumes that do not keep the cluster autoscaler from evicting it.
 pub const EVICTABLE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
-/// Annotation of a Secret with a certificate: when to make the next one (RFC 3339).
+/// Annotation on a certificate Secret: when to renew the certificate (RFC 3339).
 pub const RENEW_AFTER: &str = "postroad.dev/renew-after";
 /// Annotation of a Secret with a certificate: digest of the CA that signed it.
 pub const ISSUED_BY: &str = "postroad.dev/issued-by";
@@ -57,45 +61,47 @@ pub const ROTATE_CA: &str = "postroad.dev/rotate-ca";
 /// Annotation of a pod: when the operator last made its kubelet refresh the volumes (RFC 3339).
 pub const REFRESHED: &str = "postroad.dev/volumes-refreshed";
 
-/// Label of a signing key's objects: the RelayDomain that it was made for.
+/// Label on a DKIM key's objects: the RelayDomain that the key was created for.
 pub const RELAY_DOMAIN: &str = "postroad.dev/relay-domain";
-/// Annotation of a RelayDomain: a new value starts a rotation of its keys now. Of a DkimKey: the value that it was made under.
+/// Annotation on a RelayDomain: a new value starts a key rotation. On a DkimKey, it holds the value
+/// at the key's creation.
 pub const ROTATE: &str = "postroad.dev/rotate";
-/// Annotation of a RelayDomain, for tests: every time in the life of its keys is divided by this number.
+/// Test annotation on a RelayDomain: all key lifecycle durations are divided by this number.
 pub const TEST_CLOCK_DIVISOR: &str = "postroad.dev/test-clock-divisor";
-/// Annotation of a Secret with a signing key: its domain. With the following ones a DkimKey is found again without its object.
+/// Annotation on a DKIM key Secret: the domain. Together with the other `KEY_` annotations, it
+/// allows the DkimKey to be recreated.
 pub const KEY_DOMAIN: &str = "postroad.dev/domain";
 /// Annotation of a Secret with a signing key: its selector.
 pub const KEY_SELECTOR: &str = "postroad.dev/selector";
-/// Annotation of a Secret with a signing key: uid of the RelayDomain under which it has, or had, its DkimKey.
+/// Annotation on a DKIM key Secret: the UID of the RelayDomain that owns, or owned, its DkimKey.
 pub const KEY_OWNER: &str = "postroad.dev/relay-domain-uid";
-/// Annotation of a Secret with a signing key: where it is in its life.
+/// Annotation on a DKIM key Secret: the key's lifecycle phase.
 pub const KEY_PHASE: &str = "postroad.dev/phase";
 /// Annotation of a Secret with a signing key: when its record was seen (RFC 3339).
 pub const KEY_PUBLISHED: &str = "postroad.dev/published-time";
-/// Annotation of a Secret with a signing key: when it began to sign (RFC 3339).
+/// Annotation on a DKIM key Secret: when the key started signing (RFC 3339).
 pub const KEY_ACTIVE: &str = "postroad.dev/active-time";
-/// Annotation of a Secret with a signing key: when it ceased to sign (RFC 3339).
+/// Annotation on a DKIM key Secret: when the key stopped signing (RFC 3339).
 pub const KEY_RETIRING: &str = "postroad.dev/retiring-time";
 /// Type of a Secret with a signing key.
 pub const KEY_SECRET_TYPE: &str = "postroad.dev/dkim-key";
-/// The key in such a Secret: PKCS#8 PEM.
+/// The entry of a DKIM key Secret that holds the private key, as PKCS#8 PEM.
 pub const PRIVATE_KEY: &str = "private.key";
 
 /// Where a node's certificates are mounted.
 pub const PKI_DIR: &str = "/etc/postroad/pki";
 /// Where the sealing keys are mounted, in delivery pods only.
 pub const SEAL_DIR: &str = "/etc/postroad/seal";
-/// Where certificates for clients are mounted, a directory for each Secret.
+/// Mount path of the certificates presented to SMTP clients, with one subdirectory per Secret.
 pub const TLS_DIR: &str = "/etc/postroad/tls";
 /// Where the pool's own resource is mounted.
 pub const POOL_DIR: &str = "/etc/postroad/pool";
-/// Its file there.
+/// File name of the mounted pool resource.
 pub const POOL_FILE: &str = "pool.yaml";
-/// The same resource with ever more fields that older programs do not know. A program reads the last of these files that it knows in the
-/// place of [`POOL_FILE`], and passes the others by.
+/// Files with the same resource and progressively more fields that older versions do not know. A
+/// node reads the last one that it knows instead of [`POOL_FILE`], and ignores the others.
 pub const NEWER_POOL_FILES: [&str; 3] = [".pool", ".pool-2", ".pool-3"];
-/// Where a node writes.
+/// A node's data directory.
 pub const DATA_DIR: &str = "/var/lib/postroad";
 /// Port for clients of queue nodes.
 pub const CLIENT_PORT: u16 = 7100;
@@ -103,22 +109,22 @@ pub const CLIENT_PORT: u16 = 7100;
 pub const PEER_PORT: u16 = 7101;
 /// Port for health and metrics of every node.
 pub const ADMIN_PORT: u16 = 9090;
-/// Who runs in the image.
+/// The user id that the container runs as.
 pub const USER: i64 = 65532;
 
-/// What a pool's nodes are.
+/// The role of a pool's nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Component {
-    /// They accept.
+    /// Nodes that accept mail.
     Edge,
-    /// They keep.
+    /// Nodes that store mail.
     Queue,
-    /// They deliver.
+    /// Nodes that deliver mail.
     Delivery,
 }
 
 impl Component {
-    /// As in labels, names and on the command line.
+    /// Returns the role's name as used in labels, object names and on the command line.
     pub fn as_str(self) -> &'static str {
         match self {
             Component::Edge => "edge",
@@ -128,26 +134,27 @@ impl Component {
     }
 }
 
-/// What names a pool and everything in it.
+/// The identity of a pool, from which its objects' names and labels are derived.
 #[derive(Clone, Debug)]
 pub struct PoolName {
-    /// Of the pool.
+    /// The pool's namespace.
     pub namespace: String,
-    /// Of its RelayCluster.
+    /// The name of the pool's RelayCluster.
     pub cluster: String,
-    /// Of the pool itself.
+    /// The pool's name.
     pub pool: String,
-    /// What its nodes are.
+    /// The role of the pool's nodes.
     pub component: Component,
 }
 
 impl PoolName {
-    /// Deployment, Service, PDB and so on are all called `<pool>-<component>`.
+    /// Returns `<pool>-<component>`, the name of the pool's Deployment, Service, PDB and other
+    /// objects.
     pub fn object(&self) -> String {
         format!("{}-{}", self.pool, self.component.as_str())
     }
 
-    /// Labels that choose the pool's pods, and no others.
+    /// Returns the labels that select exactly the pool's pods.
     pub fn selector(&self) -> Map<String, Value> {
         let labels = [
             ("app.kubernetes.io/name", "postroad"),
@@ -159,7 +166,7 @@ impl PoolName {
         Map::from_iter(pairs)
     }
 
-    /// The same as one string, for `status.selector`.
+    /// Returns the pod selector as a string, for `status.selector`.
     pub fn selector_text(&self) -> String {
         let pairs: Vec<String> = self
             .selector()
@@ -169,14 +176,14 @@ impl PoolName {
         pairs.join(",")
     }
 
-    /// Chooses the pods of all pools of this kind in its cluster.
+    /// Returns a selector for the pods of all pools with this role in the cluster.
     pub fn cluster_selector(&self) -> String {
         let component = self.component.as_str();
         let cluster = &self.cluster;
         format!("app.kubernetes.io/component={component},{CLUSTER}={cluster}")
     }
 
-    /// Labels of all its objects.
+    /// Returns the labels for all of the pool's objects.
     pub fn labels(&self) -> Map<String, Value> {
         let mut labels = self.selector();
         labels.insert(INSTANCE.into(), json!(self.cluster));
@@ -195,28 +202,30 @@ pub fn ca_bundle(cluster: &str) -> String {
     format!("{cluster}-ca-bundle")
 }
 
-/// Secret with the keys that seal DKIM keys on their way to the nodes.
+/// Returns the name of the Secret with the keys that encrypt DKIM keys for the nodes.
 pub fn seal_secret(cluster: &str) -> String {
     format!("{cluster}-seal")
 }
 
-/// What tells one text from another in an annotation or a label: xxh3-64, hexadecimal. It outlives the operator that wrote it, so
-/// it must not change with the compiler, as the standard library's hasher may: every pod would be replaced.
+/// Returns the hexadecimal xxh3-64 hash of `text`, for annotations and labels. The hash is
+/// persisted, so it must be stable across compiler versions, unlike the standard library's hasher.
+/// A change would replace every pod.
 pub fn digest(text: &str) -> String {
     format!("{:016x}", xxhash_rust::xxh3::xxh3_64(text.as_bytes()))
 }
 
-/// The cluster in a certificate: names of RelayClusters are unique in a namespace only.
+/// Returns the cluster's name in certificates. It includes the namespace, because RelayCluster
+/// names are unique only within one.
 pub fn trust_domain(namespace: &str, cluster: &str) -> String {
     format!("{cluster}.{namespace}")
 }
 
-/// Where clients of a queue pool connect.
+/// Returns the address at which clients reach a queue pool.
 pub fn queue_service(queue_pool: &str, namespace: &str) -> String {
     format!("{queue_pool}-queue.{namespace}.svc:{CLIENT_PORT}")
 }
 
-/// Pod, and prefix of everything else, of a queue node.
+/// Returns a queue node's pod name, from which its other object names are derived.
 pub fn queue_pod(queue_pool: &str, node: u64) -> String {
     format!("{queue_pool}-queue-{node}")
 }
@@ -226,7 +235,7 @@ pub fn queue_peers(queue_pool: &str) -> String {
     format!("{queue_pool}-queue-peers")
 }
 
-/// The name under which others reach a queue node, without a port.
+/// Returns a queue node's DNS name, without a port.
 pub fn queue_host(queue_pool: &str, namespace: &str, node: u64) -> String {
     let (pod, peers) = (queue_pod(queue_pool, node), queue_peers(queue_pool));
     format!("{pod}.{peers}.{namespace}.svc")
@@ -237,7 +246,8 @@ pub fn queue_claim(queue_pool: &str, node: u64) -> String {
     format!("data-{}", queue_pod(queue_pool, node))
 }
 
-/// Secret with the certificate by which nodes know what is named. Not `-tls`: so people call those that the world sees.
+/// Returns the name of the Secret with an object's internal node certificate. The suffix is not
+/// plain `-tls`, because users name their public certificates that way.
 pub fn leaf_secret(object: &str) -> String {
     format!("{object}-node-tls")
 }

@@ -1,5 +1,5 @@
-//! NetworkPolicies of a pool: who reaches its nodes. What nodes reach is not limited: an edge of a pool may have any clients, and
-//! delivery nodes must reach the world. Nothing here talks to anyone but [`apply`].
+//! Ingress NetworkPolicies for pools. Egress is not restricted, because an edge may have any
+//! clients and delivery nodes must reach the internet. Only [`apply`] does I/O.
 
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::Api;
@@ -12,7 +12,7 @@ use crate::error::Error;
 use crate::names::{ADMIN_PORT, CLIENT_PORT, CLUSTER, Component, PEER_PORT, PoolName};
 use crate::ssa::{self, Controller};
 
-/// States the policy of a pool, or takes it away where the cluster wants none.
+/// Applies a pool's NetworkPolicy, or deletes it if the cluster disables policies.
 pub async fn apply(
     context: &Context,
     controller: Controller,
@@ -32,8 +32,9 @@ pub async fn apply(
     }
 }
 
-/// The policy. Health and metrics are open to all namespaces: kubelets and whoever scrapes; queue nodes serve the cluster's
-/// own nodes and the operator, wherever that is, all by mutual TLS.
+/// Builds a pool's NetworkPolicy. Health and metrics are open to all namespaces, for kubelets and
+/// scrapers. Queue nodes admit the cluster's own nodes and the operator in any namespace, all over
+/// mutual TLS.
 fn policy(name: &PoolName, owners: &Value, listeners: &[u16]) -> Value {
     let port = |number: u16| json!({"protocol": "TCP", "port": number});
     let mut ingress = vec![json!({"ports": [port(ADMIN_PORT)]})];
@@ -41,7 +42,7 @@ fn policy(name: &PoolName, owners: &Value, listeners: &[u16]) -> Value {
         Component::Edge => {
             let ports: Vec<Value> = listeners.iter().map(|number| port(*number)).collect();
             if !ports.is_empty() {
-                // Clients of mail come from anywhere.
+                // SMTP clients may connect from anywhere.
                 ingress.push(json!({"ports": ports}));
             }
         }
@@ -50,7 +51,7 @@ fn policy(name: &PoolName, owners: &Value, listeners: &[u16]) -> Value {
             let nodes = json!({"podSelector": {"matchLabels": {
                 "app.kubernetes.io/name": "postroad", CLUSTER: name.cluster,
             }}});
-            // The operator's namespace is not known to those who declare a cluster; its certificate is what counts.
+            // The operator's namespace is unknown here. Its certificate is what authorizes it.
             let operator = json!({
                 "namespaceSelector": {},
                 "podSelector": {"matchLabels": {"app.kubernetes.io/name": "postroad-operator"}},
@@ -85,7 +86,7 @@ mod tests {
         policy(&name, &json!([]), listeners)
     }
 
-    /// Ports that anybody may reach.
+    /// Returns the ports that are open to everyone.
     fn open(policy: &Value) -> Vec<u64> {
         let rules = policy["spec"]["ingress"].as_array().expect("rules");
         let open = rules.iter().filter(|rule| rule["from"].is_null());

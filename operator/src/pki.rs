@@ -1,9 +1,7 @@
-//! The cluster's own CA and the certificates of its nodes, kept in Secrets.
-//!
-//! `internal_ca` creates and rotates the CA. A node's certificate is renewed after two thirds of its lifetime, or when another CA
-//! signs; nodes read the new files without a restart.
-//!
-//! What goes with its owner, and what outlives it, is `deletionPolicy`'s to say ([`sync_owner`]).
+//! Stores the cluster's CA and its nodes' certificates in Secrets. \n`internal_ca` creates and
+//! rotates the CA. A node's certificate is renewed after two thirds of its lifetime, or when the
+//! signing CA changes. Nodes load the new files without a restart. \n`deletionPolicy` determines
+//! which Secrets are deleted with their owner ([`sync_owner`]).
 
 use std::time::{Duration, SystemTime};
 
@@ -25,10 +23,10 @@ use crate::{gitops, lookup, names};
 const SECONDS_OF_A_DAY: u64 = 24 * 60 * 60;
 /// Type of the Secret with a cluster's CA.
 pub const CA_TYPE: &str = "postroad.dev/ca";
-/// Type of the Secret with the keys that seal a cluster's signing keys.
+/// Type of the Secret with the keys that encrypt a cluster's signing keys.
 pub const SEAL_TYPE: &str = "postroad.dev/seal";
 
-/// Creates the Secret with a cluster's first CA. If it exists by now, that one counts.
+/// Creates the Secret with a cluster's first CA. If the Secret already exists, returns that one.
 pub async fn create_ca(
     secrets: &Api<Secret>,
     cluster: &RelayCluster,
@@ -73,7 +71,8 @@ fn data_of(state: &CaState) -> Value {
     data
 }
 
-/// The CA of a cluster, if it has one. During a rotation the other trusted certificate follows the signer's.
+/// Returns a cluster's CA, if it has one. During a rotation, the other trusted certificate follows
+/// the signer's.
 pub async fn find_ca(
     client: &Client,
     namespace: &str,
@@ -85,7 +84,8 @@ pub async fn find_ca(
     Ok(state.as_ref().map(CaState::pair))
 }
 
-/// Lays out what the nodes trust. `outlives`: what the cluster was declared as, where this is needed longer than the cluster is there.
+/// Applies the ConfigMap with the nodes' trust bundle. `outlives` is the serialized cluster spec if
+/// the bundle must outlive the cluster.
 pub async fn apply_bundle(
     client: &Client,
     cluster: &RelayCluster,
@@ -107,37 +107,37 @@ pub async fn apply_bundle(
     Ok(())
 }
 
-/// Whose certificate, and where it lies.
+/// Describes a node certificate and the Secret that stores it.
 pub struct LeafRequest<'a> {
     /// Namespace of the Secret.
     pub namespace: &'a str,
-    /// Its name.
+    /// Name of the Secret.
     pub secret: String,
-    /// Its labels.
+    /// Labels of the Secret.
     pub labels: Value,
-    /// What it goes with.
+    /// Owner references of the Secret.
     pub owners: Value,
-    /// What the certificate proves.
+    /// The role that the certificate grants.
     pub role: Role,
-    /// Pool, or node id of a queue node.
+    /// The pool name, or the node id of a queue node.
     pub name: String,
 }
 
-/// When a certificate ends, as the API writes times; `None` when there is none in this PEM.
+/// Returns a PEM certificate's expiry time, or `None` if there is no certificate.
 pub fn ends(pem: &[u8]) -> Option<Timestamp> {
     Timestamp::from_second(pki::not_after(pem)?).ok()
 }
 
-/// What became of a certificate.
+/// The result of ensuring that a node certificate exists.
 #[derive(Clone, Copy, Debug)]
 pub struct EnsuredLeaf {
-    /// It was made just now.
+    /// Whether a new certificate was issued.
     pub issued: bool,
-    /// When it ends.
+    /// The certificate's expiry time.
     pub expires: Option<Timestamp>,
 }
 
-/// Makes the certificate unless a good one is there.
+/// Issues a node certificate unless a current one exists.
 pub async fn ensure_leaf(
     client: &Client,
     controller: Controller,
@@ -177,7 +177,7 @@ pub async fn ensure_leaf(
         _ => {}
     }
     let mut life = days(tls.leaf_days);
-    // Older programs acknowledge a leaf by its expiry, so it must differ from the previous one.
+    // Older versions acknowledge a leaf by its expiry, so it must differ from the previous one.
     if previous.is_some_and(|end| end.as_second().abs_diff(now.as_second()) == life.as_secs()) {
         life += Duration::from_secs(1);
     }
@@ -206,7 +206,7 @@ pub async fn ensure_leaf(
     })
 }
 
-/// Gives a certificate's Secret the owners that it would be made with now.
+/// Updates the owner references of a certificate's Secret to `wanted`.
 async fn update_owners(secrets: &Api<Secret>, found: &Secret, wanted: &Value) -> Result<(), Error> {
     let owners: Vec<OwnerReference> = serde_json::from_value(wanted.clone())?;
     let uids = |owners: &[OwnerReference]| {
@@ -224,7 +224,7 @@ async fn update_owners(secrets: &Api<Secret>, found: &Secret, wanted: &Value) ->
     Ok(())
 }
 
-/// The key that seals DKIM keys, made if there is none: only delivery nodes get it.
+/// Creates the sealing key, which encrypts DKIM keys, if there is none. Only delivery nodes get it.
 pub async fn ensure_sealing_key(client: &Client, cluster: &RelayCluster) -> Result<(), Error> {
     let (namespace, name) = crate::namespace_and_name(cluster)?;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
@@ -243,8 +243,8 @@ pub async fn ensure_sealing_key(client: &Client, cluster: &RelayCluster) -> Resu
             ..ObjectMeta::default()
         },
         type_: Some(SEAL_TYPE.into()),
-        // The id that sorts last seals. One that is made anew after its Secret was lost has another, or what the lost key sealed
-        // would be taken for its own.
+        // The key whose id sorts last is used for encryption. A key recreated after its Secret was
+        // lost needs a new id, or old ciphertexts would be attributed to it.
         data: Some([(id, k8s_openapi::ByteString(key.to_vec()))].into()),
         ..Secret::default()
     };
@@ -255,8 +255,9 @@ pub async fn ensure_sealing_key(client: &Client, cluster: &RelayCluster) -> Resu
     }
 }
 
-/// Brings a Secret's owners to what `deletionPolicy` says now: it may have said something else when the Secret was made, and
-/// then keys would be lost with their cluster, or stay. Writes only what differs. A Secret that stays is protected from pruning.
+/// Updates a Secret's owners to match the current `deletionPolicy`. The policy may have changed
+/// since the Secret was created, which would wrongly delete or retain keys. Writes only on a
+/// difference. A retained Secret is protected from pruning.
 pub async fn sync_owner<K: Resource<DynamicType = ()>>(
     secrets: &Api<Secret>,
     found: &Secret,
@@ -268,7 +269,7 @@ pub async fn sync_owner<K: Resource<DynamicType = ()>>(
         return gitops::protect_existing(secrets, found).await;
     }
     let name = found.name_any();
-    // With the version that was read: an owner that somebody else wrote meanwhile is not taken out again.
+    // Include the version that was read, so that a concurrently added owner is not removed.
     let version = &found.metadata.resource_version;
     let patch = json!({"metadata": {"resourceVersion": version, "ownerReferences": wanted}});
     let patch = Patch::Merge(&patch);
@@ -285,19 +286,22 @@ pub async fn sync_owner<K: Resource<DynamicType = ()>>(
     }
 }
 
-/// The owners that a Secret should have, if it has these. Those of other kinds stay.
+/// Returns the owners that a Secret should have, given its current ones. Owners of other kinds are
+/// kept.
 fn owners<K: Resource<DynamicType = ()>>(
     there: &[OwnerReference],
     owner: &K,
     policy: Retention,
 ) -> Vec<OwnerReference> {
     let (kind, group) = (K::kind(&()), K::group(&()));
-    // Whatever its uid: one of a former object of that name, from a backup perhaps, would take the Secret with it at once.
+    // Ignore the UID. A reference to a former object of that name, such as from a backup, would get
+    // the Secret garbage collected immediately.
     let ours = |one: &&OwnerReference| {
         one.kind == kind && one.api_version.split('/').next() == Some(&*group)
     };
     let mut owners: Vec<OwnerReference> = there.iter().filter(|one| !ours(one)).cloned().collect();
-    // The API server takes one controller. A Secret that another one keeps goes when that one says so.
+    // The API server allows only one controller reference. If another controller has it, that one
+    // decides about deletion.
     let kept = owners.iter().any(|one| one.controller == Some(true));
     if policy == Retention::Delete && !kept {
         owners.extend(owner.controller_owner_ref(&()));
@@ -309,7 +313,7 @@ fn labels(cluster: &str) -> Value {
     json!({names::CLUSTER: cluster, "app.kubernetes.io/managed-by": names::MANAGED_BY})
 }
 
-/// The CAs in a cluster's Secret.
+/// Decodes the CA state from a cluster's Secret.
 pub fn state_of(secret: &Secret) -> Result<CaState, Error> {
     CaState::decode(&entries(secret)).ok_or_else(|| Error::BadCa(secret.name_any()))
 }
@@ -324,7 +328,8 @@ pub fn entries(secret: &Secret) -> SecretData {
         .collect()
 }
 
-/// The certificate of a Secret that has a key too. Nodes find out whether the two match, and say so in their logs and metrics.
+/// Returns a Secret's certificate if the Secret also has a key. Nodes check whether the two match,
+/// and report that in their logs and metrics.
 pub fn certificate(secret: &Secret) -> Option<&[u8]> {
     let data = secret.data.as_ref()?;
     let pem = data.get(pki::NODE_CERTIFICATE)?.0.as_slice();
@@ -336,7 +341,7 @@ pub fn issuer(certificates: &str) -> String {
     names::digest(authority::first_certificate(certificates))
 }
 
-/// So many days.
+/// Converts days to a duration.
 pub fn days(days: u32) -> Duration {
     Duration::from_secs(u64::from(days) * SECONDS_OF_A_DAY)
 }
@@ -364,7 +369,8 @@ mod tests {
         }
     }
 
-    /// Who wrote Delete first and Retain later lost the CA and the sealing key with the cluster; the other way all of it stayed.
+    /// Changing the policy from Delete to Retain must keep the CA and the sealing key, and the
+    /// reverse must delete them.
     #[test]
     fn secret_owners_follow_the_current_policy() {
         let (own, former) = (cluster("2"), cluster("1"));

@@ -1,25 +1,26 @@
-//! What the operator asks of the API server, kind by kind: the one table that its ClusterRole is written from
-//! (`cargo run -p gen`). A test holds it against the kinds that the code names and what it does with them.
+//! The operator's RBAC permissions. Its ClusterRole is generated from this table (`cargo run -p
+//! gen`). A test checks the table against the kinds and verbs that the code uses.
 
-/// Rights to one kind.
+/// The permissions on one resource.
 pub struct Right {
-    /// API group; empty: core.
+    /// The API group. Empty for the core group.
     pub group: &'static str,
-    /// As in paths.
+    /// The resource name, as in API paths.
     pub resource: &'static str,
-    /// The type in the code; empty: of a subresource.
+    /// The Rust type of the resource. Empty for a subresource.
     pub kind: &'static str,
-    /// What is done with it.
+    /// The allowed verbs.
     pub verbs: &'static [&'static str],
-    /// Why.
+    /// Why the operator needs the permission.
     pub reason: &'static str,
 }
 
 const WATCH: &[&str] = &["list", "watch"];
-/// Server-side apply of an object that is not there is a `create` too.
+/// Server-side apply of a missing object also needs `create`.
 const APPLY: &[&str] = &["list", "watch", "create", "patch"];
 const MANAGE: &[&str] = &["list", "watch", "create", "patch", "delete"];
-/// What a queue needs longer than its owner is there, and is taken away with the queue.
+/// Verbs for objects that may outlive their owner for a queue's sake, and are deleted with the
+/// queue.
 const OUTLIVES: &[&str] = &["get", "list", "watch", "create", "patch", "delete"];
 const STATUS: &[&str] = &["patch"];
 const OWN: &[&str] = &["update"];
@@ -40,14 +41,14 @@ const fn right(
     }
 }
 
-/// Our own API group.
+/// Postroad's API group.
 pub const POSTROAD: &str = "postroad.dev";
 const READ_ONLY_REASON: &str = "what people declare is read and never written";
 const STATUS_REASON: &str = "what became of it";
 const OWNER_REASON: &str =
     "blockOwnerDeletion in what belongs to it, where the API server asks for that";
 
-/// All rights, whatever the namespace. The Lease is in a Role of the operator's own namespace.
+/// All cluster-wide permissions. The Lease is covered by a Role in the operator's own namespace.
 pub const RIGHTS: &[Right] = &[
     right(
         POSTROAD,

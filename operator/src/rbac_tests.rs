@@ -1,4 +1,4 @@
-//! The table of rights against the code that needs them, and the chart against the table.
+//! Checks the RBAC table against the code, and the chart against the table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -6,7 +6,8 @@ use std::path::Path;
 
 use crate::rbac::*;
 
-/// The sources of this package, file by file, with one space wherever there is any and none inside of a call.
+/// Collects this package's sources, one string per file, with whitespace collapsed and removed
+/// inside calls.
 fn sources(folder: &Path, into: &mut Vec<String>) {
     for entry in fs::read_dir(folder).expect("the sources are there") {
         let path = entry.expect("an entry").path();
@@ -21,7 +22,7 @@ fn sources(folder: &Path, into: &mut Vec<String>) {
     }
 }
 
-/// What stands behind a text, up to the end of an identifier.
+/// Returns the identifier after each occurrence of `before`.
 fn identifiers_after<'a>(text: &'a str, before: &str) -> impl Iterator<Item = &'a str> {
     let pieces = text.split(before).skip(1);
     let word = |piece: &'a str| piece.split(|c: char| !c.is_alphanumeric()).next();
@@ -29,7 +30,7 @@ fn identifiers_after<'a>(text: &'a str, before: &str) -> impl Iterator<Item = &'
     pieces.into_iter().filter(|word| word.len() > 1)
 }
 
-/// Names that stand for an `Api` in a text, each with the kind.
+/// Returns the variables bound to an `Api` in `text`, each with its kind.
 fn api_bindings<'a>(text: &'a str, by: &str) -> Vec<(&'a str, &'a str)> {
     let mut found = Vec::new();
     for (at, _) in text.match_indices(by) {
@@ -40,7 +41,8 @@ fn api_bindings<'a>(text: &'a str, by: &str) -> Vec<(&'a str, &'a str)> {
     found
 }
 
-/// What one function does with what a name stands for. A map of the name has a `get` too, as a field of something.
+/// Returns the verbs that a function uses on the `Api` variable `name`. A map field of the same
+/// name also has a `get`, which must not match.
 fn verbs(function: &str, name: &str) -> BTreeSet<&'static str> {
     let calls: [(String, &[&'static str]); 11] = [
         (format!("lookup::get(&{name}"), &["get"]),
@@ -59,7 +61,7 @@ fn verbs(function: &str, name: &str) -> BTreeSet<&'static str> {
     done.flat_map(|(_, verbs)| verbs.iter().copied()).collect()
 }
 
-/// Kinds and verbs, as the code's text shows them.
+/// Returns the kinds and verbs that the source code uses.
 fn used() -> BTreeMap<String, BTreeSet<&'static str>> {
     let mut files = Vec::new();
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
@@ -72,7 +74,7 @@ fn used() -> BTreeMap<String, BTreeSet<&'static str>> {
         for watched in ["api::<", ".controller::<"] {
             identifiers_after(text, watched).for_each(|kind| note(kind, &["list", "watch"]));
         }
-        // One function gives the API, others of the file use it under the function's name.
+        // One function returns the API, and others in the file bind it to that function's name.
         let given = text.split("fn ").filter_map(|function| {
             let (name, rest) = function.split_once('(')?;
             let (head, _) = rest.split_once('{')?;

@@ -1,5 +1,5 @@
-//! Starts the gateway for `kubectl postroad`, and tells it where the queue of a relay is. Every replica serves it, so it reads from
-//! the API server and not from the leader's caches.
+//! Starts the gateway for `kubectl postroad` and looks up relays' queues for it. Every replica
+//! serves the gateway, so lookups use the API server rather than the leader's caches.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::config::cluster_of;
 use crate::settings::Run;
 use crate::{names, pki};
 
-/// Serves until the process ends, if the settings give a port.
+/// Starts the gateway in the background if a port is configured.
 pub async fn serve_gateway(client: &Client, settings: &Run) -> anyhow::Result<()> {
     let Some(port) = settings.gateway_port else {
         return Ok(());
@@ -41,7 +41,8 @@ impl Directory for Relays {
             name,
             tenant,
         } = relay.clone();
-        // Rights in some namespace must not open every relay of the Kubernetes cluster.
+        // Permissions in one namespace must not give access to every relay in the Kubernetes
+        // cluster.
         if let Some(tenant) = tenant {
             let domains: Api<RelayDomain> = Api::namespaced(self.0.clone(), &tenant);
             let listed = domains.list(&ListParams::default()).await;
@@ -78,7 +79,8 @@ fn unavailable(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the operator cannot look up the relay: {error}"))
 }
 
-/// A deleted pool counts while there is no other: people need to see the mail that it waits for.
+/// Returns the name of a relay's oldest queue pool. A deleted pool counts if there is no other,
+/// because users need to see the mail that it waits for.
 fn oldest(all: &[QueuePool], relay: &str) -> Option<String> {
     let own = all
         .iter()

@@ -1,4 +1,5 @@
-//! What the command line and the environment say. Every setting has a flag and a variable; the flag wins.
+//! Command-line and environment settings. Every setting has a flag and a variable, and the flag
+//! wins.
 
 use std::net::SocketAddr;
 

@@ -1,6 +1,7 @@
-//! Server-side apply: the operator states what it owns, and the API server removes what it stated before and no more.
+//! Server-side apply helpers. The operator declares the fields it owns, and the API server removes
+//! those it no longer declares.
 //!
-//! One field manager for each controller, because a field that its manager leaves out the next time is deleted.
+//! Each controller has its own field manager, because a field that its manager omits is deleted.
 
 use std::fmt::Debug;
 
@@ -9,29 +10,30 @@ use kube::api::{Api, Patch, PatchParams};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-/// Who states something: part of the field manager's name.
+/// Identifies a controller. It is part of the field manager's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Controller {
-    /// Of RelayCluster.
+    /// The RelayCluster controller.
     Cluster,
-    /// Of EdgePool.
+    /// The EdgePool controller.
     EdgePool,
-    /// Of DeliveryPool.
+    /// The DeliveryPool controller.
     DeliveryPool,
-    /// Of QueuePool.
+    /// The QueuePool controller.
     QueuePool,
-    /// Of the configuration that is sent to the nodes; it writes what became of RelayDomains and signing keys there.
+    /// The controller that sends config to the nodes. It writes the rollout status of RelayDomains
+    /// and DKIM keys.
     Config,
-    /// Of RelayDomains as such: who agreed to them.
+    /// The controller that verifies RelayDomain ownership.
     Domain,
-    /// Of accounts and sinks as such: whether there is a cluster for them.
+    /// The controller that checks that the cluster of an account or EventSink exists.
     Account,
-    /// Of signing keys; it writes their status, and what RelayDomains say of theirs.
+    /// The DKIM key controller. It writes the keys' status and the DKIM part of RelayDomain status.
     DkimKey,
 }
 
 impl Controller {
-    /// As in logs and events.
+    /// Returns the controller's name, as used in logs and events.
     pub fn as_str(self) -> &'static str {
         match self {
             Controller::Cluster => "cluster",
@@ -45,8 +47,9 @@ impl Controller {
         }
     }
 
-    /// It has something to do for an object that is on its way out. For any other nothing is stated any more: an object may wait until all
-    /// that belongs to it has gone, which would come again, and nodes that still deliver keep what they have.
+    /// Returns whether the controller reconciles objects that are being deleted. The others skip
+    /// them: deletion may wait for dependents that a reconcile would recreate, and nodes that still
+    /// deliver keep their config.
     pub fn handles_deletion(self) -> bool {
         matches!(
             self,
@@ -55,13 +58,14 @@ impl Controller {
     }
 
     fn params(self) -> PatchParams {
-        // Force: what somebody else wrote into our fields is taken back. Nobody else's fields are stated.
+        // Force ownership, which reverts other managers' changes to our fields. Their own fields
+        // are never declared.
         PatchParams::apply(&format!("postroad/{}", self.as_str())).force()
     }
 }
 
-/// States a child object: the whole of what is ours in it. One without an owner is protected from
-/// pruning.
+/// Applies all operator-owned fields of a child object. An object without an owner is protected
+/// from pruning.
 pub async fn apply<K>(api: &Api<K>, controller: Controller, object: &Value) -> kube::Result<K>
 where
     K: Resource + Clone + DeserializeOwned + Debug,
@@ -75,7 +79,7 @@ where
         .await
 }
 
-/// States an object's status: the whole of what is ours in it. An object that went meanwhile has nobody to be told.
+/// Applies all status fields that this controller owns. Ignores an object that has been deleted.
 pub async fn apply_status<K>(
     api: &Api<K>,
     controller: Controller,
@@ -99,12 +103,13 @@ where
     }
 }
 
-/// The owner of a child that goes when the owner goes.
+/// Returns owner references that make a child be deleted with `object`.
 pub fn owner<K: Resource<DynamicType = ()>>(object: &K) -> Value {
     json!([object.controller_owner_ref(&())])
 }
 
-/// An absent field and `null` mean the same to us, and not to every reader.
+/// Removes `null` fields recursively. They mean the same as absent fields to the operator, but not
+/// to every reader.
 pub fn without_nulls(mut value: Value) -> Value {
     strip_nulls(&mut value);
     value

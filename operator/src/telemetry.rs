@@ -10,11 +10,11 @@ use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 use crate::settings::LogFormat;
 
-/// What is logged unless `POSTROAD_LOG` says otherwise.
-/// Of an answer that it cannot read, kube_client::client writes the whole text as a warning, and that may be a Secret.
+/// The log filter unless `POSTROAD_LOG` is set. `kube_client::client` logs an unparsable response
+/// in full as a warning, and that may be a Secret.
 const FILTER: &str = "info,kube_client=warn,kube_client::client=error,kube_runtime=warn";
 
-/// Starts to log on standard error.
+/// Sets up logging to standard error.
 pub fn start_logs(format: LogFormat) {
     let wanted = std::env::var("POSTROAD_LOG").unwrap_or_else(|_| FILTER.into());
     let (filter, parse_error) = match EnvFilter::try_new(&wanted) {
@@ -24,7 +24,7 @@ pub fn start_logs(format: LogFormat) {
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr);
-    // A subscriber that is there already stays: nothing in this program sets one before.
+    // Fails only if a subscriber is already set, and nothing in this program sets one earlier.
     let _ = match format {
         LogFormat::Text => builder.fmt_fields(EscapedFields).try_init(),
         LogFormat::Json => {
@@ -37,7 +37,7 @@ pub fn start_logs(format: LogFormat) {
     }
 }
 
-/// Formats the fields of a text log as usual, then escapes them: they quote the network.
+/// Formats text log fields as usual and then escapes them, because they can contain network input.
 struct EscapedFields;
 
 impl<'w> FormatFields<'w> for EscapedFields {
@@ -48,13 +48,13 @@ impl<'w> FormatFields<'w> for EscapedFields {
     }
 }
 
-/// Starts to count. Call it before anything is counted.
+/// Installs the metrics recorder. Call it before recording any metric.
 pub fn start_metrics() -> anyhow::Result<PrometheusHandle> {
     let handle = PrometheusBuilder::new().install_recorder()?;
     crate::describe::describe_metrics();
     proto::describe_metrics();
     metrics::gauge!("postroad_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
-    // `increase()` misses the first event of a series that begins with it.
+    // Start at 0, or `increase()` would miss the first event of a series.
     for phase in crate::describe::KEY_PHASES.split('`').skip(1).step_by(2) {
         metrics::counter!("postroad_operator_dkim_transitions_total", "to" => phase).increment(0);
     }
@@ -69,7 +69,8 @@ pub fn start_controller(kind: &str) {
     }
 }
 
-/// Keeps the CA of a deleted RelayCluster from raising alerts. The recorder cannot remove a series, but NaN passes no threshold.
+/// Keeps the CA of a deleted RelayCluster from raising alerts. The recorder cannot remove a series,
+/// but NaN passes no threshold.
 pub fn forget_cluster(namespace: Option<&str>, name: &str) {
     let labels = [
         ("namespace", namespace.unwrap_or_default().to_owned()),

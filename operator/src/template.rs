@@ -1,9 +1,10 @@
-//! `template` of a cluster and of its pools: what people want of pods beyond what the operator needs.
+//! The `template` of a cluster and its pools: user-defined pod settings beyond those the operator
+//! needs.
 
 use resource::Template;
 use serde_json::{Map, Value, json};
 
-/// A pool's template over its cluster's: each field that the pool sets replaces the cluster's.
+/// Merges two templates. Each field that the pool sets replaces the cluster's.
 pub fn merge(cluster: &Template, pool: &Template) -> Template {
     Template {
         resources: pool.resources.clone().or_else(|| cluster.resources.clone()),
@@ -35,8 +36,8 @@ pub fn merge(cluster: &Template, pool: &Template) -> Template {
     }
 }
 
-/// Writes into a pod's spec where it may run. Without a wish pods spread over zones and Kubernetes nodes, as far as there are
-/// enough.
+/// Writes the scheduling constraints into a pod spec. By default, pods spread over zones and
+/// Kubernetes nodes where possible.
 pub fn apply_placement(spec: &mut Value, template: &Template, selector: &Map<String, Value>) {
     let spread = |key: &str| {
         json!({

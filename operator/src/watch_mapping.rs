@@ -1,5 +1,6 @@
-//! Whom a change of somebody else's object wakes. Pools and domains are made from what their RelayCluster says as well, and
-//! delivery pools from what edges are called: without a watch they would see it at their next look by themselves, minutes later.
+//! Maps changes of related objects to the objects that must be reconciled. Pools and domains depend
+//! on their RelayCluster, and delivery pools on the edges' names. Without a watch, they would
+//! notice changes only at their next resync, minutes later.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,12 +15,13 @@ use crate::conditions::find;
 /// Namespace and name of a RelayCluster.
 pub type ClusterKey = (String, String);
 
-/// The cluster of a pool, which lives in its namespace.
+/// Returns the key of a pool's cluster, which is in the same namespace.
 pub fn home<K: ResourceExt>(pool: &K, cluster: &ClusterRef) -> ClusterKey {
     (pool.namespace().unwrap_or_default(), cluster.name.clone())
 }
 
-/// For a controller's watch on `Other`: those of the controller's own objects that belong to the same cluster.
+/// Returns a mapper for a watch on `Other`. It yields the controller's own objects that belong to
+/// the same cluster.
 pub fn of_same_cluster<K, Other>(
     own: Store<K>,
     home_of: fn(&K) -> ClusterKey,
@@ -38,7 +40,8 @@ where
     )
 }
 
-/// What domains need of a cluster's status: the id in their ownership record, and nothing of its CA.
+/// Returns the part of a cluster's status that domains depend on: the id in their ownership record,
+/// but nothing about the CA.
 pub fn relevant_to_domains(status: &RelayClusterStatus) -> Option<String> {
     status.cluster_id.clone()
 }
@@ -69,14 +72,15 @@ where
     }
 }
 
-/// A status of which a part concerns others.
+/// A status that other objects partly depend on.
 pub trait DependedOnStatus {
-    /// That part.
+    /// Returns the part that other objects depend on.
     fn relevant_part(&self) -> Option<String>;
 }
 
 impl DependedOnStatus for RelayClusterStatus {
-    /// Every node needs a certificate of a new CA. That CA may have the same expiry, so the phase of a rotation counts too.
+    /// Every node needs a certificate from a new CA. That CA may have the same expiry, so the
+    /// rotation phase is included.
     fn relevant_part(&self) -> Option<String> {
         let phase = find(&self.conditions, "CertificateAuthorityReady")
             .map_or("", |found| found.reason.as_str());
@@ -96,10 +100,10 @@ impl DependedOnStatus for QueuePoolStatus {
     }
 }
 
-/// What was seen last of each object.
+/// The last seen state of each object.
 struct ChangeTracker<S>(Mutex<HashMap<ClusterKey, ObjectSnapshot<S>>>);
 
-/// An object at one moment.
+/// A snapshot of an object.
 struct ObjectSnapshot<S> {
     uid: Option<String>,
     generation: Option<i64>,
@@ -113,9 +117,10 @@ impl<S> Default for ChangeTracker<S> {
 }
 
 impl<S: Clone + PartialEq> ChangeTracker<S> {
-    /// Something changed that may concern others. A status alone does not, but for what `part` returns: it is written with every domain and every pod that
-    /// comes, and whoever was woken by it would write the next. A watch does not tell an end from a change, but an object that
-    /// ends does so with the status that it had.
+    /// Records an event and returns whether it may affect other objects. A status-only change does
+    /// not, unless `part` changes: the status is written for every new domain and pod, and each
+    /// triggered reconcile would write it again. A watch does not distinguish deletions from
+    /// changes, but a deleted object arrives with its status unchanged.
     fn is_relevant<K: Resource + HasStatus<Status = S>>(
         &self,
         object: &K,
@@ -203,7 +208,7 @@ mod tests {
         assert_eq!(woken(&cluster), ["out"], "another CA");
         cluster.metadata.generation = Some(2);
         assert_eq!(woken(&cluster), ["out"]);
-        // The event of its end.
+        // The deletion event.
         assert_eq!(woken(&cluster), ["out"]);
         cluster.metadata.namespace = Some("another".into());
         assert!(woken(&cluster).is_empty(), "pools live with their cluster");

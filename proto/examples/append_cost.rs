@@ -1,6 +1,6 @@
-//! What an append costs: CPU of both ends over mutual TLS on loopback, in one process with two workers.
-//!
-//! `cargo run --release -p proto --example append_cost [messages] [in flight] [body octets]`
+//! Measures the CPU cost of an append at both ends, over mutual TLS on loopback, in one process
+//! with two workers. \n`cargo run --release -p proto --example append_cost [messages] [in flight]
+//! [body bytes]`
 
 #[allow(dead_code, reason = "the tests of the client say more")]
 #[path = "../tests/suite/support/mod.rs"]
@@ -26,7 +26,7 @@ async fn main() {
     let pki = Pki::new("bench");
     let (listener, address) = listen().await;
     let script = |_: Ulid, _| ScriptAction::Append(AppendOutcome::Created);
-    // 32 answers in a frame, as a node that commits in batches gives them.
+    // 32 responses per frame, like a node that commits in batches.
     let node = start_on(
         listener,
         address,
@@ -59,7 +59,7 @@ async fn main() {
     );
 }
 
-/// User and system time of this process; Linux counts it in ticks of 10 ms.
+/// Returns this process's user and system CPU time. Linux counts it in ticks of 10 ms.
 fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("Linux");
     let fields: Vec<&str> = stat

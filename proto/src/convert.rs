@@ -1,11 +1,12 @@
-//! What is the same in `mail` and on the wire: the parts of a body, and what a sender wants to be told.
+//! Converts body digests and DSN parameters between `mail` types and wire types.
 
 use bytes::Bytes;
 use mail::{BodyDigest, Digest, HeadDigest, MessageDsn, Notify, RecipientDsn, ReturnContent};
 
 use crate::v1;
 
-/// What the body of a hand-out must be; `None`: a digest has not 16 octets.
+/// Returns the expected digest of a leased message's body, or `None` if a digest is not 16 bytes
+/// long.
 pub fn body_digest(message: &v1::HandoutMessage) -> Option<BodyDigest> {
     let head = match &message.head {
         Some(head) => Some(HeadDigest {

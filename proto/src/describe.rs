@@ -1,21 +1,21 @@
-//! Metrics of connections between nodes: `/metrics` and `docs/reference/metrics.md` show these texts. A test holds every metric that the crate uses
-//! against this file.
+//! Descriptions of the inter-node connection metrics, shown in `/metrics` and
+//! `docs/reference/metrics.md`. A test checks that every metric the crate uses is listed here.
 
-/// Name, labels with the values that they take where those are few, and meaning.
+/// A metric's name, its labels (with their values, if few) and its description.
 type Metric = (
     &'static str,
     &'static [(&'static str, &'static str)],
     &'static str,
 );
 
-/// Counters. Each starts at 0, with every label value that stands in backticks.
+/// Counters. Each is initialized to 0 for every label value given in backticks.
 pub const COUNTERS: &[Metric] = &[(
     "postroad_connections_refused_total",
     &[("why", "`refused`, `slow`")],
     "Connections from other nodes that failed: the TLS handshake was refused, or took too long.",
 )];
 
-/// Go up and down.
+/// Gauges.
 pub const GAUGES: &[Metric] = &[
     (
         "postroad_node_certificate_expiry_timestamp_seconds",
@@ -29,7 +29,7 @@ pub const GAUGES: &[Metric] = &[
     ),
 ];
 
-/// Tells the recorder that is installed.
+/// Registers the descriptions with the installed metrics recorder.
 pub fn describe_metrics() {
     for (name, _, meaning) in COUNTERS {
         metrics::describe_counter!(*name, *meaning);

@@ -1,4 +1,4 @@
-//! Events, filters and report queries to and from their wire form.
+//! Converts events, filters and report queries to and from their wire form.
 
 use ::events::{
     Acceptance, Attempt, Detail, Event, EventId, Feedback, Filter, Gap, Kind, Reason, ReportQuery,

@@ -1,7 +1,7 @@
-//! Who a node is: the URI in its certificate, and what its role may ask for.
+//! Node identity and role-based authorization.
 //!
-//! `spiffe://<cluster>/<role>/<name>` (on Kubernetes the cluster is `<cluster>.<namespace>`). The certificate proves
-//! cluster, role and name; [`require`] is the one door through which each RPC looks at them.
+//! A certificate carries the URI `spiffe://<cluster>/<role>/<name>`. On Kubernetes the cluster is
+//! `<cluster>.<namespace>`. Every RPC checks the caller's identity through [`require`].
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use tonic::{Request, Status};
 
 pub use keys::Role;
 
-/// What an RPC asks of the one who calls it.
+/// A permission that an RPC requires of its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
     /// Append mail.
@@ -21,9 +21,9 @@ pub enum Permission {
     Settle,
     /// Read a body.
     Fetch,
-    /// Exchange Raft messages, introduce oneself.
+    /// Exchange Raft messages and peer introductions.
     Peer,
-    /// Learn who leads.
+    /// Watch the cluster's leaders.
     WatchTopology,
     /// See and change the nodes of the cluster.
     Admin,
@@ -37,15 +37,15 @@ pub enum Permission {
     Records,
     /// List the resources of the [`tenant_scope`], without secrets.
     TenantResources,
-    /// Write documents, and see who has them.
+    /// Write config documents and see which nodes have applied them.
     PutConfig,
-    /// Read documents, those that are for one's role.
+    /// Read the config documents for the caller's role.
     WatchConfig,
-    /// Say which revision is in effect.
+    /// Acknowledge the config revision in effect.
     AckConfig,
 }
 
-/// The table of rights: each role has those that its work needs and no other.
+/// Whether `role` has the permission. Each role has only the permissions its work needs.
 pub fn allowed(role: Role, permission: Permission) -> bool {
     match permission {
         Permission::WatchTopology => true,
@@ -63,22 +63,23 @@ pub fn allowed(role: Role, permission: Permission) -> bool {
     }
 }
 
-/// What a certificate proves.
+/// The identity proven by a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Identity {
-    /// The cluster that it belongs to.
+    /// The cluster name.
     pub cluster: String,
-    /// What it is there.
+    /// The holder's role in the cluster.
     pub role: Role,
-    /// Pool or node: for queue nodes the node id in decimal.
+    /// The pool or node name. For queue nodes, the node ID in decimal.
     pub name: String,
 }
 
-/// The longest cluster or node name, octets: the limit of a SPIFFE trust domain.
+/// Maximum length of a cluster or node name in bytes, the limit for a SPIFFE trust domain.
 pub const NAME_BYTES_MAX: usize = 255;
 
 impl Identity {
-    /// Checks the parts; the error says which one is wrong and what is allowed.
+    /// Validates the parts and builds an identity. The error names the invalid part and what is
+    /// allowed.
     pub fn new(cluster: &str, role: Role, name: &str) -> Result<Identity, String> {
         check_name("cluster name", cluster)?;
         check_name("node name", name)?;
@@ -89,12 +90,12 @@ impl Identity {
         })
     }
 
-    /// The URI that stands in the certificate.
+    /// Returns the SPIFFE URI used in the certificate.
     pub fn uri(&self) -> String {
         format!("spiffe://{}/{}/{}", self.cluster, self.role, self.name)
     }
 
-    /// Reads the URI of a certificate.
+    /// Parses a certificate's SPIFFE URI.
     pub fn parse(uri: &str) -> Result<Identity, String> {
         let wrong = || format!("{uri:?} is no identity; expected spiffe://<cluster>/<role>/<name>");
         let mut parts = uri.strip_prefix("spiffe://").ok_or_else(wrong)?.split('/');
@@ -113,7 +114,8 @@ impl fmt::Display for Identity {
     }
 }
 
-/// Letters of a SPIFFE trust domain, and capitals for names of machines.
+/// Validates a name. Allows the characters of a SPIFFE trust domain, plus uppercase letters for
+/// host names.
 pub(crate) fn check_name(what: &str, name: &str) -> Result<(), String> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(good) {
@@ -124,19 +126,21 @@ pub(crate) fn check_name(what: &str, name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Who is at the other end of a connection; in the extensions of each request that came over our TLS.
+/// The remote end of a connection. Stored in the extensions of each request received over mutual
+/// TLS.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    /// Proved by its certificate.
+    /// The identity proven by the peer's certificate.
     pub identity: Identity,
-    /// Where it connected from.
+    /// The peer's socket address.
     pub address: SocketAddr,
 }
 
 /// Request metadata that limits a call to one tenant. It never widens what a certificate allows.
 pub const TENANT_HEADER: &str = "postroad-tenant";
 
-/// The one tenant whose mail a request may concern; `None`: all. Call [`require`] first, which refuses malformed metadata.
+/// Returns the tenant a request is limited to, or `None` if it is unrestricted. Call [`require`]
+/// first, which rejects malformed metadata.
 pub fn tenant_scope<T>(request: &Request<T>) -> Option<String> {
     match request.extensions().get::<Peer>() {
         Some(peer) if peer.identity.role == Role::Tenant => Some(peer.identity.name.clone()),
@@ -165,10 +169,10 @@ fn check_scope<T>(request: &Request<T>, permission: Permission) -> Result<(), St
     }
 }
 
-/// The caller's identity if its role has the right; else what to answer.
+/// Returns the caller's identity if its role has the permission, or else the error status to send.
 pub fn require<T>(request: &Request<T>, permission: Permission) -> Result<Identity, Status> {
     let Some(peer) = request.extensions().get::<Peer>() else {
-        // Only a server that was built without `tls::incoming` comes here.
+        // Reached only if the server was built without `tls::incoming`.
         return Err(Status::unauthenticated(
             "this connection carries no certificate; nodes speak mutual TLS with a certificate of the cluster",
         ));

@@ -1,9 +1,10 @@
-//! The wire between nodes: its types, the TLS that carries it, and the client that finds the leader.
+//! The protocol between nodes: wire types, TLS and the queue client.
 //!
-//! * [`v1`]: messages and services, generated; also the schema of the log on disk.
-//! * [`client`]: appends, leases, settles, fetches and admin calls, at whichever node leads.
+//! * [`v1`]: generated messages and services, also the schema of the on-disk log.
+//! * [`client`]: append, lease, settle, fetch and admin calls, routed to the current leader.
 //! * [`listen`]: dual-stack listening sockets.
-//! * [`tls`], [`identity`], [`pki`]: mutual TLS, who is who, what each role may ask for, and making certificates.
+//! * [`tls`], [`identity`], [`pki`]: mutual TLS, identities and permissions, and certificate
+//!   issuance.
 
 pub mod client;
 mod convert;
@@ -30,16 +31,16 @@ pub mod v1 {
     include!("gen/postroad.v1.rs");
 }
 
-/// Begins the reason for which a lane is parked, or an item deferred, when the cause is a limit
-/// and not a failure.
+/// Prefix of the reason given when a lane is parked or an item deferred because of a limit rather
+/// than a failure.
 pub const WAITING_FOR_LIMIT: &str = "waiting for a limit: ";
 
-/// A message id as it travels: 16 octets, big endian.
+/// Encodes a message ID for the wire: 16 bytes, big endian.
 pub fn ulid_bytes(id: Ulid) -> bytes::Bytes {
     bytes::Bytes::copy_from_slice(&id.to_bytes())
 }
 
-/// A message id from 16 octets; `None` for any other length.
+/// Decodes a message ID from 16 bytes. Returns `None` for any other length.
 pub fn ulid(bytes: &[u8]) -> Option<Ulid> {
     bytes.try_into().ok().map(Ulid::from_bytes)
 }

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use rustix::io::Errno;
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Connections that the kernel keeps until they are accepted: enough for a burst.
+/// Listen backlog, large enough for a burst of connections.
 const BACKLOG: i32 = 1024;
 
 /// The errors of a kernel without IPv6, and of a sandbox that forbids it.
@@ -20,8 +20,9 @@ const NO_IPV6: [Errno; 5] = [
 
 /// Binds a non-blocking listener, even while connections of an earlier process are in TIME_WAIT.
 ///
-/// `[::]` accepts IPv4 and IPv6 whatever `net.ipv6.bindv6only` says, and becomes `0.0.0.0` on a host without IPv6.
-/// IPv4 peers of such a listener have IPv4-mapped addresses: pass them through [`canonical`].
+/// `[::]` accepts IPv4 and IPv6 whatever `net.ipv6.bindv6only` says, and becomes `0.0.0.0` on a
+/// host without IPv6. IPv4 peers of such a listener have IPv4-mapped addresses: pass them through
+/// [`canonical`].
 ///
 /// # Errors
 /// The address is in use, is not local, or needs a privilege.
@@ -35,7 +36,7 @@ pub fn canonical(mut address: SocketAddr) -> SocketAddr {
     address
 }
 
-/// Leaves out the IPv4 addresses that a `[::]` of the same port serves: the kernel refuses to bind both.
+/// Omits IPv4 addresses already served by `[::]` on the same port. The kernel refuses to bind both.
 pub fn without_covered(addresses: &[SocketAddr]) -> impl Iterator<Item = SocketAddr> {
     addresses.iter().copied().filter(move |address| {
         let wildcard = SocketAddr::from((Ipv6Addr::UNSPECIFIED, address.port()));
@@ -102,7 +103,7 @@ mod tests {
         assert_eq!(canonical(at("[fe80::1%2]:25")), at("[fe80::1%2]:25"));
     }
 
-    /// IPv6 can be taken out of a kernel only at boot, so its answer is injected.
+    /// IPv6 can only be disabled at boot, so the error is injected.
     #[test]
     fn only_the_wildcard_falls_back_and_only_without_ipv6() {
         let ipv6_fails = |text: &str, errno: Errno| {

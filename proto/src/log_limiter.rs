@@ -1,9 +1,9 @@
-//! Log lines that others can cause as often as they like: one in a while is written, with how many there were since.
+//! Rate limiting for log lines that remote parties can trigger at will.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Lets one of many pass.
+/// Allows one log line per interval and counts the suppressed ones.
 #[derive(Debug)]
 pub struct LogLimiter {
     interval: Duration,
@@ -17,7 +17,7 @@ struct LimiterState {
 }
 
 impl LogLimiter {
-    /// One in `interval`.
+    /// Creates a limiter that allows one line per `interval`.
     pub const fn new(interval: Duration) -> LogLimiter {
         let state = LimiterState {
             last: None,
@@ -29,7 +29,8 @@ impl LogLimiter {
         }
     }
 
-    /// Whether to write now, and how many were withheld since the last one that was written.
+    /// Returns the number of lines suppressed since the last one if a line may be logged now, or
+    /// else `None`.
     pub fn try_log(&self, now: Instant) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state

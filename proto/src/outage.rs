@@ -1,29 +1,30 @@
-//! When others cannot be reached: a log has one line when that begins, and one when it ends.
+//! Tracks outages of remote peers, so that each is logged once when it starts and once when it
+//! ends.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Since when somebody cannot be reached.
+/// Tracks how long a peer has been unreachable.
 #[derive(Debug)]
 pub struct Outage {
-    /// Who is back within this is worth no line: a node that is started again, a leader that changes.
+    /// Shorter outages, such as a node restart or leader change, are not logged.
     log_after: Duration,
     state: Mutex<OutageState>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum OutageState {
-    /// They are reached, or were not needed yet.
+    /// The peer is reachable or has not been contacted yet.
     #[default]
     None,
-    /// They are not reached since then; nothing was said.
+    /// Unreachable since this time, and not logged yet.
     Silent(Instant),
-    /// The same, and it was said.
+    /// Unreachable since this time, and already logged.
     Logged(Instant),
 }
 
 impl Outage {
-    /// That is worth a line after `log_after`.
+    /// Creates a tracker that reports outages lasting at least `log_after`.
     pub fn new(log_after: Duration) -> Outage {
         Outage {
             log_after,
@@ -35,7 +36,7 @@ impl Outage {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Another try has failed; true: it is time to say so.
+    /// Records a failed attempt. Returns `true` when the outage should be logged.
     pub fn record_failure(&self, now: Instant) -> bool {
         let mut state = self.lock();
         match *state {
@@ -51,7 +52,7 @@ impl Outage {
         false
     }
 
-    /// They are reached; the time that it took, where the beginning was told.
+    /// Records a success. Returns the outage's duration if its start was logged.
     pub fn record_success(&self, now: Instant) -> Option<Duration> {
         match std::mem::take(&mut *self.lock()) {
             OutageState::Logged(since) => Some(now.saturating_duration_since(since)),

@@ -1,7 +1,7 @@
 //! Certificates without Kubernetes: one CA for the cluster, one certificate for each node.
 //!
-//! `init` writes `ca.crt` and `ca.key`; `issue` writes `ca.crt`, `tls.crt` and `tls.key`, which is what
-//! [`crate::tls::NodeTls::load`] reads. Nothing is ever overwritten.
+//! `init` writes `ca.crt` and `ca.key`; `issue` writes `ca.crt`, `tls.crt` and `tls.key`, which is
+//! what [`crate::tls::NodeTls::load`] reads. Nothing is ever overwritten.
 
 use std::fs;
 use std::io::{self, Write};
@@ -18,55 +18,56 @@ use rustls_pki_types::CertificateDer;
 
 use crate::identity::{Identity, Role, check_name};
 
-/// The cluster's certificates, all that a node trusts.
+/// File name of the CA bundle, the only certificates a node trusts.
 pub const CA_CERTIFICATE: &str = "ca.crt";
-/// The CA's key: stays where `init` wrote it.
+/// File name of the CA's private key, which stays where `init` wrote it.
 pub const CA_KEY: &str = "ca.key";
 /// A node's certificate.
 pub const NODE_CERTIFICATE: &str = "tls.crt";
 /// A node's key.
 pub const NODE_KEY: &str = "tls.key";
-/// A CA that was made elsewhere names no cluster. Its `ca.crt` begins with a line of this text and the cluster's name, which readers of
-/// PEM skip (RFC 7468 section 5.2).
+/// Prefix of the first line of `ca.crt` for an external CA, whose certificate names no cluster. The
+/// cluster name follows. PEM parsers skip this line (RFC 7468 section 5.2).
 pub const CLUSTER_LINE: &str = "# spiffe://";
 
 /// A CA lives as long as a cluster; replacing it is a migration.
 const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
-/// Short enough that rotation is practised, long enough for a machine without an operator.
+/// Short enough that rotation is exercised regularly, long enough for a machine without the
+/// Kubernetes operator.
 const NODE_VALIDITY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// Certificates begin this long before they are made: clocks of machines differ.
+/// Certificates are backdated by this much to allow for clock skew.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(60 * 60);
 
-/// Why no certificate was made.
+/// An error while creating a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
     /// A file or folder could not be written or read.
     #[error("cannot {what} {path}: {source}")]
     File {
-        /// Write, read or create.
+        /// The failed operation: write, read or create.
         what: &'static str,
-        /// Which.
+        /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// It is there already.
+    /// The output file already exists.
     #[error(
         "{0} exists and is not overwritten; choose another --out, or move it away if it is no longer used"
     )]
     Exists(PathBuf),
-    /// A name that cannot stand in an identity.
+    /// The name is not valid in an identity.
     #[error("{0}")]
     Name(String),
-    /// The CA's files are not what `init` writes.
+    /// The CA's files are invalid.
     #[error("{path}: {problem}; a CA is made with: postroad pki init --cluster NAME --out DIR")]
     BadCa {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// What is wrong with the file.
         problem: String,
     },
-    /// The library refused, which no input should cause.
+    /// Certificate generation failed. No input should cause this.
     #[error("cannot make the certificate: {0}")]
     Make(#[from] rcgen::Error),
 }
@@ -91,7 +92,7 @@ pub fn init(cluster: &str, dir: &Path) -> Result<(), PkiError> {
     write_new(&cert_path, &ca.certificate, 0o600)
 }
 
-/// Makes a CA for the cluster: what [`init`] writes.
+/// Generates a cluster CA in memory. [`init`] also writes it to disk.
 pub fn make_ca(
     cluster: &str,
     now: SystemTime,
@@ -105,7 +106,7 @@ pub fn make_ca(
     params
         .distinguished_name
         .push(DnType::CommonName, format!("Postroad CA of {cluster}"));
-    // `issue` reads the cluster's name from here, so that nobody types it twice.
+    // `issue` reads the cluster name from here, so the user need not repeat it.
     params.subject_alt_names = vec![SanType::URI(cluster_uri(cluster).try_into()?)];
     valid_for(&mut params, validity, now);
     let certificate = params.self_signed(&key)?.pem();
@@ -113,13 +114,15 @@ pub fn make_ca(
     Ok(CertificateAndKey { certificate, key })
 }
 
-/// When the first certificate of this PEM ends, seconds since the Unix epoch; `None` when there is none.
+/// Returns the expiry of the first certificate in the PEM data, in seconds since the Unix epoch, or
+/// `None` if there is none.
 pub fn not_after(pem: &[u8]) -> Option<i64> {
     let found = keys::certificates(pem).ok()?;
     found.first().map(|first| first.not_after)
 }
 
-/// The first 48 bits of SHA-256, which the value of a metric holds exactly. Nodes acknowledge their bundle and their leaf with it.
+/// Returns the first 48 bits of the SHA-256 hash, which a metric value can hold exactly. Nodes use
+/// it to acknowledge their CA bundle and leaf certificate.
 pub fn short_hash(bytes: &[u8]) -> u64 {
     let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes);
     digest.as_ref()[..6]
@@ -127,13 +130,13 @@ pub fn short_hash(bytes: &[u8]) -> u64 {
         .fold(0, |hash, byte| (hash << 8) | u64::from(*byte))
 }
 
-/// Makes a node's certificate with the CA in `ca_dir`: `ca.crt`, `tls.crt`, `tls.key` (mode 0600) in `out`.
-/// `name` is the pool's or the node's name; for queue nodes the node id.
+/// Makes a node's certificate with the CA in `ca_dir`: `ca.crt`, `tls.crt`, `tls.key` (mode 0600)
+/// in `out`. `name` is the pool's or the node's name; for queue nodes the node id.
 pub fn issue(ca_dir: &Path, role: Role, name: &str, out: &Path) -> Result<Identity, PkiError> {
     issue_until(ca_dir, role, name, out, SystemTime::now(), NODE_VALIDITY)
 }
 
-/// [`issue`] with its time as an argument.
+/// Like [`issue`], with an explicit current time and validity period.
 pub(crate) fn issue_until(
     ca_dir: &Path,
     role: Role,
@@ -156,7 +159,7 @@ pub(crate) fn issue_until(
     );
     let (identity, node) = make_leaf_in(&ca, ca_dir, role, name, now, validity)?;
     refuse_existing(&[&cert_path, &key_path])?;
-    // The CA's own folder may be the output: the same trust is no overwriting.
+    // The output may be the CA's own directory. An identical `ca.crt` is not a conflict.
     let trust_is_there = fs::read_to_string(&trust).is_ok_and(|found| found == ca.certificate);
     if !trust_is_there {
         refuse_existing(&[&trust])?;
@@ -170,7 +173,7 @@ pub(crate) fn issue_until(
     Ok(identity)
 }
 
-/// Makes a node's certificate: what [`issue`] writes. The cluster is the CA's.
+/// Generates a node certificate in memory for the CA's cluster. [`issue`] also writes it to disk.
 pub fn make_leaf(
     ca: &CertificateAndKey,
     role: Role,
@@ -181,7 +184,7 @@ pub fn make_leaf(
     make_leaf_in(ca, Path::new(""), role, name, now, validity).map(|(_, leaf)| leaf)
 }
 
-/// [`make_leaf`] with a CA that was read from a folder, which an error names.
+/// Like [`make_leaf`], but errors name the files in `ca_dir`.
 fn make_leaf_in(
     ca: &CertificateAndKey,
     ca_dir: &Path,
@@ -201,7 +204,7 @@ fn make_leaf_in(
     }
     let ca_key = keys::private_key(ca.key.as_bytes())
         .map_err(|fault| bad_ca(&ca_key_path, fault.to_string()))?;
-    // What the library says of a key is not passed on.
+    // Never expose the library's error text about a private key.
     let ca_key = KeyPair::from_pem(&ca_key.pem())
         .map_err(|_| bad_ca(&ca_key_path, KeyError::Inconsistent.to_string()))?;
     let issuer =
@@ -282,7 +285,7 @@ fn read(path: &Path) -> Result<String, PkiError> {
 }
 
 fn create_dir(dir: &Path) -> Result<(), PkiError> {
-    // Keys lie in it: what is made is for its owner alone.
+    // The directory holds private keys, so only its owner gets access.
     let made = fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)

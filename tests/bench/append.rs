@@ -1,7 +1,8 @@
-//! Appends through gRPC and mutual TLS to three queue processes, without SMTP, beside raft and log alone.
+//! Benchmarks appends over gRPC and mutual TLS to three queue processes, without SMTP, against a
+//! baseline of Raft and the log alone.
 //!
-//! Nobody leases here, so that the queue keeps all it takes and must write into new segments, each filled with zeros
-//! beforehand. Raft and log alone are therefore measured twice: recycling their segments, and keeping everything too.
+//! Nothing is leased, so the queue keeps every message and must write to new, zero-filled segments.
+//! The baseline is therefore measured twice: recycling its segments, and keeping everything.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,13 +22,14 @@ use crate::bare::{self, Load, Rate};
 use crate::report::{Table, median};
 use crate::{Common, KeepRunning, machine};
 
-/// Client ports of the queue nodes; their peer ports follow. Below those that Linux gives to outgoing connections.
+/// First client port of the queue nodes, followed by their peer ports. It is below Linux's
+/// ephemeral range.
 const PORT: u16 = 27_100;
-/// The queue nodes have a leader of every shard within this time.
+/// Timeout for every shard to get a leader.
 const START_LIMIT: Duration = Duration::from_secs(30);
-/// Not counted: connections, caches, the first segments.
+/// Unmeasured warm-up time for connections, caches and the first segments.
 const WARM_UP: Duration = Duration::from_secs(2);
-/// Mail goes to this many domains.
+/// The number of recipient domains.
 const DESTINATIONS: usize = 16;
 
 /// What of it, and how.
@@ -46,7 +48,7 @@ pub struct Options {
     shards: u32,
 }
 
-/// Medians and all figures of one system.
+/// The measurements of one system.
 struct Measurements {
     name: &'static str,
     rates: Vec<Rate>,
@@ -80,7 +82,7 @@ impl Measurements {
     }
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub fn run(
     options: &Options,
     go_on: &KeepRunning,
@@ -94,7 +96,7 @@ pub fn run(
         Measurements::new("same, kept"),
         Measurements::new("postroad gRPC"),
     );
-    // In turns, so that a slow minute of the disk is everybody's.
+    // Interleave the systems, so that a slow period of the disk affects all equally.
     for _ in 0..common.runs() {
         for (figures, recycle) in [(&mut bare, true), (&mut kept, false)] {
             let dir = directory(common)?;
@@ -155,13 +157,13 @@ fn directory(common: &Common) -> Result<tempfile::TempDir> {
         .tempdir_in(&common.dir)?)
 }
 
-/// One run: its rate, and the client's own CPU per entry in microseconds.
+/// Runs once over gRPC. Returns the rate and the client's CPU time per entry, in microseconds.
 async fn through_grpc(
     options: &Options,
     program: &std::path::Path,
     go_on: &KeepRunning,
 ) -> Result<(Rate, f64)> {
-    // Before the cluster, and so removed after it has ended.
+    // Created before the cluster, so that it is dropped after the cluster has stopped.
     let dir = directory(&options.common)?;
     let command = || std::process::Command::new(program);
     let cluster = Cluster::queue(dir.path(), 3, options.shards, PORT, &command)?;
@@ -169,8 +171,8 @@ async fn through_grpc(
     drive(&cluster, &options.common, message_bytes, in_flight, go_on).await
 }
 
-/// Appends to a cluster as fast as `in_flight` waiting messages allow: the rate, and the client's own CPU per entry in
-/// microseconds.
+/// Appends as fast as possible with `in_flight` concurrent messages. Returns the rate and the
+/// client's CPU time per entry, in microseconds.
 pub(crate) async fn drive(
     cluster: &Cluster,
     common: &Common,
@@ -193,7 +195,7 @@ pub(crate) async fn drive(
         appending.spawn(async move {
             loop {
                 match queue::append(&client, &recipient, &body).await.1 {
-                    // As good: the answer to the first try was lost.
+                    // `AlreadyQueued` counts too: the response to the first attempt was lost.
                     AppendResult::Created | AppendResult::AlreadyQueued => {
                         done.fetch_add(1, Ordering::Relaxed)
                     }
@@ -228,7 +230,7 @@ pub(crate) async fn drive(
     Ok((rate, us(own_after - own_before)))
 }
 
-/// Waits until every shard takes an append.
+/// Waits until every shard accepts an append.
 async fn wait_for_leaders(client: &QueueClient, body: &Bytes) -> Result<()> {
     let view = client.ready(START_LIMIT).await?;
     for shard in 0..view.shards() {

@@ -1,8 +1,9 @@
-//! Raft and log alone: what the queue could do if nothing stood before and behind them.
+//! Baseline of Raft and the log alone: an upper bound for the queue's throughput.
 //!
-//! Three replicas in one process: raft-rs, the log writer of `wal`, and every message between them encoded and decoded
-//! as on the network, but handed over in memory. No TLS, no gRPC, no state machine, no deciding, one group. The leader
-//! makes the entries itself and keeps a fixed number in flight.
+//! Three replicas run in one process with raft-rs and the log writer of `wal`. Messages are encoded
+//! and decoded as on the network, but passed in memory. There is one group, and no TLS, gRPC, state
+//! machine or leader logic. The leader generates the entries itself and keeps a fixed number in
+//! flight.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -26,58 +27,58 @@ use memory::MemoryStorage;
 
 mod memory;
 
-/// Replicas, as everywhere in these measurements.
+/// The number of replicas, as in the other benchmarks.
 const REPLICAS: u64 = 3;
 /// The one Raft group.
 const GROUP: u32 = 1;
-/// Raft's clock.
+/// The Raft tick interval.
 const TICK: Duration = Duration::from_millis(10);
-/// Entries that stay in memory behind the applied one, for a follower that is a little late.
+/// Applied entries kept in memory for a slightly lagging follower.
 const RETAINED_ENTRIES: u64 = 8192;
-/// A message of entries has at most this many octets.
+/// Maximum size of a Raft append message, in bytes.
 const MESSAGE_BYTES: u64 = 1 << 20;
-/// One write of the log has at most about this many octets.
+/// Approximate maximum size of one log write, in bytes.
 const WRITE_BYTES: usize = 4 << 20;
-/// Events taken before Raft's output is looked at.
+/// Maximum events processed before Raft's output is handled.
 const EVENT_BATCH: usize = 4096;
 
-/// What is measured.
+/// The workload parameters.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// Octets of an entry.
+    /// The entry size, in bytes.
     pub entry_bytes: usize,
-    /// Entries that are proposed and not yet committed.
+    /// The number of entries proposed but not yet committed.
     pub in_flight: usize,
-    /// Not counted.
+    /// The unmeasured warm-up time.
     pub warm_up: Duration,
-    /// Counted.
+    /// The measured time.
     pub measured: Duration,
-    /// Segments are recycled as soon as their entries are applied; else everything is kept, as by a queue whose mail
-    /// waits.
+    /// Whether segments are recycled once their entries are applied. Otherwise everything is kept,
+    /// as in a queue with a backlog.
     pub recycle: bool,
 }
 
-/// What came out.
+/// The result of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Rate {
-    /// Entries a second.
+    /// Entries per second.
     pub per_second: f64,
-    /// CPU time per entry, of all replicas, microseconds.
+    /// CPU time per entry across all replicas, in microseconds.
     pub cpu_us: f64,
 }
 
 enum Event {
-    /// From another replica.
+    /// A message from another replica.
     Message(Bytes),
-    /// The log has all up to this Ready.
+    /// The log has persisted everything up to this Ready number.
     Persisted(u64),
 }
 
 struct Write {
     task: WriteTask,
-    /// Sent when it is durable.
+    /// Messages to send once the write is durable.
     after: Vec<Message>,
-    /// Nothing up to this entry is needed any more.
+    /// Index and term of the last entry that is no longer needed.
     truncated: (u64, u64),
 }
 
@@ -155,7 +156,7 @@ fn replica(
         let own = peers[id as usize - 1].clone();
         let log = scope.spawn(move || write(writer, &waiting, peers, &own, load.recycle));
         let raft = Replica::new(id, load, inbox, peers, writes).and_then(|mut r| r.run(shared));
-        // All of them end when one does.
+        // When one replica stops, stop all of them.
         shared.stop.store(true, Ordering::Relaxed);
         let log = log
             .join()
@@ -164,7 +165,7 @@ fn replica(
     })
 }
 
-/// The log thread: all that waits becomes one write and one flush.
+/// Runs the log thread, which batches all pending writes into one write and one flush.
 fn write(
     mut writer: LogWriter,
     waiting: &Receiver<Write>,
@@ -208,12 +209,12 @@ fn octets(task: &WriteTask) -> usize {
     task.entries.iter().map(|entry| entry.data.len()).sum()
 }
 
-/// Every message is encoded, and decoded by whom it is for.
+/// Encodes each message and sends it to its recipient, which decodes it.
 fn send(peers: &[Sender<Event>], messages: Vec<Message>) {
     for message in messages {
         let to = message.to as usize - 1;
         if let (Some(peer), Some(wire)) = (peers.get(to), to_wire(GROUP, message)) {
-            // A replica that has ended hears nothing.
+            // The recipient may have stopped.
             let _ = peer.send(Event::Message(wire.encode_to_vec().into()));
         }
     }
@@ -226,12 +227,12 @@ struct Replica<'a> {
     peers: &'a [Sender<Event>],
     writes: Sender<Write>,
     body: Bytes,
-    /// The last Ready that went to the log, and the last that came back.
+    /// The last Ready number sent to the log. `persisted` is the last one confirmed.
     written: u64,
     persisted: u64,
-    /// Index and term.
+    /// Index and term of the last applied entry.
     applied: (u64, u64),
-    /// Entries that the leader made and that are not committed.
+    /// Indexes of the leader's uncommitted entries.
     proposed: VecDeque<u64>,
 }
 
@@ -305,7 +306,7 @@ impl<'a> Replica<'a> {
         match event {
             Event::Message(bytes) => {
                 let (_, message) = from_wire(v1::RaftMessage::decode(bytes)?)?;
-                // Raft refuses what is out of date; that is no failure.
+                // Raft rejects stale messages, which is not a failure.
                 let _ = self.raw.step(message);
             }
             Event::Persisted(number) => {
@@ -324,7 +325,8 @@ impl<'a> Replica<'a> {
         if free == 0 {
             return Ok(());
         }
-        // Octets of its own, as every message has: none of them is in the processor's cache already.
+        // Copy the body for each entry, as with real messages, so that none is already in the CPU
+        // cache.
         let entry = || Entry {
             data: Bytes::copy_from_slice(&self.body),
             ..Entry::default()
@@ -360,7 +362,7 @@ impl<'a> Replica<'a> {
         self.raw.advance_append_async(ready);
         self.raw.advance_apply_to(self.applied.0);
         if entries.is_empty() && after.is_empty() && !must_sync {
-            // Nothing to write: it is persisted as soon as all before it are.
+            // Nothing to write, so this Ready is persisted once all earlier ones are.
             if self.written <= self.persisted {
                 self.raw.on_persist_ready(number);
             }
@@ -386,7 +388,7 @@ impl<'a> Replica<'a> {
         }
     }
 
-    /// What is committed makes room for more.
+    /// Counts newly committed entries, which frees slots for new proposals.
     fn count(&mut self, shared: &Shared) {
         let committed = self.raw.raft.raft_log.committed;
         let mut done = 0;
@@ -401,7 +403,7 @@ impl<'a> Replica<'a> {
     }
 }
 
-/// Octets that do not compress (xorshift, always the same).
+/// Returns deterministic incompressible bytes, generated by xorshift.
 pub fn random_bytes(size: usize) -> Vec<u8> {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut next = || {

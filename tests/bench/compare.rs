@@ -1,4 +1,5 @@
-//! CPU per message of two programs. Both run throughout and get their load in turns, so a machine that drifts treats them alike.
+//! Compares the CPU per message of two builds. Both run throughout and are loaded alternately, so
+//! drift in machine speed affects them equally.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,7 +14,8 @@ use crate::systems::{Kind, System};
 use crate::{KeepRunning, machine};
 
 const PAIRS: usize = 10;
-/// Runs of each program in a pair. A shared machine changes its speed within seconds, so the runs are many and short.
+/// Runs of each build per pair. A shared machine's speed changes within seconds, so the runs are
+/// many and short.
 const TURNS: u64 = 12;
 /// Student's t for 95 % and `PAIRS - 1` degrees of freedom.
 const STUDENT_T: f64 = 2.262;
@@ -22,9 +24,10 @@ const SHAPE: LoadShape = LoadShape {
     sessions: 100,
     reuse_connections: true,
 };
-/// Background work of the warm-up ends within this time; it would count against the program that was warmed up last.
+/// Time for the warm-up's background work to finish. It would otherwise count against the build
+/// warmed up last.
 const SETTLE: Duration = Duration::from_secs(10);
-/// A run that takes longer hangs.
+/// A run that takes longer is considered hung.
 const RUN_LIMIT: Duration = Duration::from_secs(120);
 
 /// What is compared.
@@ -81,7 +84,7 @@ impl Side {
     }
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     ::harness::postfix::installed()?;
     machine::facts(&options.dir)?;
@@ -100,7 +103,7 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     let benches = sides.each_ref().map(|side| side.bench(go_on));
     for bench in &benches {
         bench.wait_until_relaying(RUN_LIMIT)?;
-        // Until the log reuses its segments.
+        // Warm up until the log reuses its segments.
         bench.send(SHAPE, 30 * options.messages, RUN_LIMIT)?;
     }
     std::thread::sleep(SETTLE);
@@ -109,7 +112,8 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     let mut ratios = [0.0; PAIRS];
     for (pair, ratio) in ratios.iter_mut().enumerate() {
         ensure!(go_on.is_set(), "interrupted");
-        // Over the whole pair: flushes and compactions go on while the other program has its turn.
+        // Measure over the whole pair, because flushes and compactions continue during the other
+        // build's turn.
         let cpu = |side: usize| ::harness::child::cpu(&benches[side].pids).as_secs_f64();
         let before = [0, 1].map(cpu);
         for turn in 0..2 * TURNS as usize {
@@ -128,7 +132,7 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     Ok(())
 }
 
-/// The geometric mean between the ends of its confidence interval.
+/// Returns the lower confidence bound, the geometric mean and the upper confidence bound.
 fn interval(ratios: [f64; PAIRS]) -> [f64; 3] {
     let (logs, count) = (ratios.map(f64::ln), PAIRS as f64);
     let mean = logs.iter().sum::<f64>() / count;

@@ -1,5 +1,6 @@
-//! How long the console's pages take with a large queue and history, and what ten open consoles
-//! cost mail. Each console is a process of its own, so they share no answers.
+//! Measures console page latency with a large queue and history, and the effect of ten open
+//! consoles on mail throughput. Each console is a separate process, so they share no cached
+//! responses.
 
 mod fill;
 
@@ -23,11 +24,11 @@ use crate::report::median;
 const SHARDS: u32 = 16;
 const CONSOLES: usize = 10;
 const DOMAIN: &str = "measured.test";
-/// A step that takes longer hangs.
+/// A step that takes longer is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// The aim for one turn.
+/// The target duration of one turn.
 const TURN: Duration = Duration::from_secs(4);
-/// Messages that warm the relay up and give the size of a turn.
+/// Warm-up messages, whose rate also determines the size of a turn.
 const WARM_UP: u64 = 2_000;
 
 /// The sizes.
@@ -88,7 +89,7 @@ impl Console {
         Ok(console)
     }
 
-    /// `more`: further header lines.
+    /// Sends a GET request. `more` holds extra header lines.
     async fn get(&self, path: &str, more: &str) -> Result<String> {
         let (address, cookie) = (&self.address, &self.cookie);
         let headers = format!("Host: {address}\r\nCookie: {cookie}\r\nConnection: close\r\n{more}");
@@ -121,13 +122,13 @@ fn between<'a>(text: &'a str, before: &str, after: &str) -> Result<&'a str> {
     Ok(found.with_context(|| format!("no {before:?} in {text}"))?.0)
 }
 
-/// A page has status 200 even if one of its sections failed.
+/// Returns whether a page loaded without errors. The status is 200 even if a section failed.
 fn loaded_without_errors(page: &str) -> bool {
     let failures = ["The queue does not answer.", "The request failed."];
     page.starts_with("HTTP/1.1 200") && !failures.iter().any(|text| page.contains(text))
 }
 
-/// Sends further messages, and returns the seconds until the next hop has them.
+/// Sends `count` more messages and returns the seconds until the next hop has them.
 async fn send(cluster: &Cluster, hop: &Sink, count: u64) -> Result<f64> {
     let (began, first) = (Instant::now(), hop.count() as u64);
     let load = Load {
@@ -145,7 +146,7 @@ async fn send(cluster: &Cluster, hop: &Sink, count: u64) -> Result<f64> {
     Ok(began.elapsed().as_secs_f64())
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     let hop = Sink::start().await?;
     let spec = Spec {

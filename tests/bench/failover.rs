@@ -1,8 +1,9 @@
-//! How long a shard takes no mail after the queue node that leads it was killed.
+//! Measures how long a shard is unavailable after its leader is killed.
 //!
-//! A prober for each shard appends one small message after another; beside them some load runs, and a delivery node
-//! takes it all away. The queue node that leads most shards is killed (`kill -9`), and for each shard that it led the
-//! time to the first append counts that was begun after the kill and got its answer. Then the node starts again.
+//! One prober per shard appends small messages in a loop, alongside background load that a delivery
+//! node drains. The queue node that leads the most shards is killed (`kill -9`). For each shard
+//! that it led, the result is the time until the first successful append that started after the
+//! kill. Then the node is restarted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,13 +21,14 @@ use serde_json::json;
 
 use crate::{KeepRunning, bare};
 
-/// Between two probes of a shard: the resolution of what is measured.
+/// Interval between probes of a shard, which is the measurement's resolution.
 const PROBE_EVERY: Duration = Duration::from_millis(5);
-/// A shard without a leader for so long is a failure, not a figure.
+/// A shard without a leader for this long fails the benchmark.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// After a node is back and before the next kill: its replicas catch up, clients connect.
+/// Pause between a node's return and the next kill, for replicas to catch up and clients to
+/// connect.
 const SETTLE_TIME: Duration = Duration::from_millis(1500);
-/// Where all mail goes.
+/// The recipient domain of all mail.
 const DOMAIN: &str = "d0.test";
 
 /// What of it, and how.
@@ -46,10 +48,10 @@ pub struct Options {
     octets: usize,
 }
 
-/// When each shard accepted an append: when that was begun, and when it was answered.
+/// The start and response times of a shard's successful appends.
 type AppendTimes = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     let sink = Sink::start().await?;
     let spec = Spec {
@@ -106,7 +108,7 @@ pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     Ok(())
 }
 
-/// How long after `at` a shard accepted an append that was begun since.
+/// Returns the time from `at` until the shard accepted an append that started after `at`.
 async fn first_after(accepted: &AppendTimes, at: Instant) -> Result<Duration> {
     loop {
         {
@@ -125,7 +127,8 @@ async fn probe(client: QueueClient, shard: u32, accepted: AppendTimes, stop: Arc
     let body = Bytes::from_static(b"Subject: probe\r\nX-Id: 0\r\n\r\n");
     let view = client.view();
     while !stop.load(Ordering::Relaxed) {
-        // Of any shard's ids one in `shards` is this one's: the client draws for those with a leader that it knows.
+        // Generate random ids until one maps to this shard. The client's generator only picks
+        // shards with a known leader.
         let id = loop {
             let id = proto::Ulid::from_parts(queue::wall_ms(), rand::random());
             if view.shard_of(id) == shard {
@@ -136,11 +139,11 @@ async fn probe(client: QueueClient, shard: u32, accepted: AppendTimes, stop: Arc
         let what = What::Append(queue::message(id, &recipient, &body));
         let begun = Instant::now();
         let outcome = client.append(shard, what).await;
-        // As good as created: the answer to the first try was lost.
+        // `AlreadyQueued` counts too: the response to the first attempt was lost.
         if matches!(outcome, AppendResult::Created | AppendResult::AlreadyQueued) {
             let mut all = accepted.lock().unwrap_or_else(PoisonError::into_inner);
             all.push((begun, Instant::now()));
-            // Only what comes after a kill is looked at, and it is looked at within moments.
+            // Only appends right after a kill matter, so old ones can be dropped.
             if all.len() > 10_000 {
                 all.drain(..5_000);
             }
@@ -158,7 +161,7 @@ async fn load(client: QueueClient, options: Options, stop: Arc<AtomicBool>) {
     while !stop.load(Ordering::Relaxed) {
         tick.tick().await;
         while under_way.try_join_next().is_some() {}
-        // As a client with a bounded number of connections would: no more while so many wait.
+        // Limit the appends in flight, like a client with a bounded number of connections.
         if under_way.len() < 256 {
             let (client, body) = (client.clone(), body.clone());
             under_way.spawn(async move {

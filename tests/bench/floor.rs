@@ -1,4 +1,4 @@
-//! Builds and starts `tests/floor`.
+//! Builds and starts the minimal baseline relay in `tests/floor`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -12,13 +12,14 @@ use serde_json::Value;
 use crate::load::{SINK_PORT, SYSTEM};
 use crate::systems::QUEUE_PORT;
 
-/// One process, as `postroad up` is.
+/// Starts the baseline as one process, comparable to `postroad up`.
 pub fn alone(dir: &Path, namespace: &Namespace) -> Result<Vec<Process>> {
     let sink = address(SINK_PORT);
     start_all(dir, namespace, &[&["alone", SYSTEM, &sink, "copy"]])
 }
 
-/// Five processes, as three queue nodes with an edge and a delivery node are.
+/// Starts the baseline as five processes, comparable to three queue nodes, an edge and a delivery
+/// node.
 pub fn cluster(dir: &Path, namespace: &Namespace) -> Result<Vec<Process>> {
     let [leader, first, second, delivery] = [1, 2, 3, 4].map(|n| address(QUEUE_PORT + n));
     let roles: [&[&str]; 5] = [

@@ -1,4 +1,5 @@
-//! `postroad trace` and `postroad report` on a real `postroad up` whose history holds a week of mail.
+//! Benchmarks `postroad trace` and `postroad report` on a real `postroad up` with a week of
+//! history.
 
 mod week;
 
@@ -18,11 +19,11 @@ use serde_json::{Value, json};
 use self::week::{COLUMNS, Week};
 use crate::{KeepRunning, machine};
 
-/// Rows of the report that are compared.
+/// The number of report rows that are compared.
 const TOP: usize = 1_000;
-/// Octets on disk that the design allows for one event.
+/// The design budget for one event on disk, in bytes.
 const PLANNED_BYTES: u64 = 80;
-/// A start that takes longer hangs.
+/// A start that takes longer is considered hung.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
 /// How much history, and where.
@@ -79,7 +80,8 @@ impl Relay {
         }
     }
 
-    /// Creates the data directory. `up` has no flag for the number of shards, so its queue is created a second time.
+    /// Creates the data directory. `up` has no flag for the number of shards, so its queue is
+    /// created a second time.
     fn install(&self, logs: &Path, shards: u32) -> Result<()> {
         self.up(logs)?.stop()?;
         let path = self.data.join("up.json");
@@ -93,7 +95,7 @@ impl Relay {
         Ok(())
     }
 
-    /// Returns the command's output, and raises `slowest` to its seconds.
+    /// Runs a command and returns its output. Updates `slowest` with its duration in seconds.
     fn time(&self, arguments: &[&str], slowest: &mut f64) -> Result<String> {
         let begun = Instant::now();
         let output = child::run(&mut self.command(arguments))?;
@@ -102,7 +104,7 @@ impl Relay {
     }
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     let machine = machine::facts(&options.dir)?;
     let dir = tempfile::tempdir_in(&options.dir)?;
@@ -175,7 +177,7 @@ pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     Ok(())
 }
 
-/// Each row must have its domain's counts, and the rows must be the largest ones, in order.
+/// Checks that each row has its domain's counts, and that the rows are the largest ones, in order.
 fn compare(report: &Value, week: &Week) -> Result<()> {
     let rows = report["rows"]
         .as_array()
@@ -204,7 +206,7 @@ fn compare(report: &Value, week: &Week) -> Result<()> {
     Ok(())
 }
 
-/// A field of the process's status, in octets.
+/// Returns a memory field of the process's status, in bytes.
 fn memory(process: &Process, field: &str) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{}/status", process.pid()))?;
     let kib = status

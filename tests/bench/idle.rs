@@ -1,4 +1,5 @@
-//! The CPU that a cluster uses without mail: three queue nodes with 16 shards, an edge and a delivery node.
+//! The CPU that a cluster uses without mail: three queue nodes with 16 shards, an edge and a
+//! delivery node.
 
 use std::time::{Duration, Instant};
 
@@ -11,14 +12,14 @@ use crate::load::{Bench, SINK_PORT, SYSTEM, Sink};
 use crate::systems::QUEUE_PORT;
 use crate::{Common, KeepRunning, machine};
 
-/// As a RelayCluster has by default.
+/// The default number of shards of a RelayCluster.
 const SHARDS: u32 = 16;
 /// After the first message, leaders are still being spread and spare segments filled.
 const SETTLING: Duration = Duration::from_secs(15);
 /// The kernel counts CPU time in steps of 10 ms, which is 0.03 % of this.
 const MEASURED: Duration = Duration::from_secs(30);
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub fn run(common: &Common, go_on: &KeepRunning) -> Result<()> {
     harness::postfix::installed()?;
     let program = common.program()?;

@@ -1,4 +1,5 @@
-//! One SMTP session: from the final dot to the 250, beside a bare write and `fdatasync` of the same octets on the same disk.
+//! Measures the latency from the final dot to the 250 in one SMTP session, against a plain write
+//! and `fdatasync` of the same size on the same disk.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -15,10 +16,10 @@ use crate::report::Table;
 use crate::systems::{Kind, System};
 use crate::{Common, KeepRunning, machine};
 
-/// Messages in each run, and as many bare writes.
+/// Messages per run, and the number of baseline writes.
 const MESSAGES: usize = 1_000;
 const MESSAGE_BYTES: usize = 10 << 10;
-/// A system takes mail, and answers a command, after this long at most.
+/// Timeout for a system to start accepting mail or to reply to a command.
 const LIMIT: Duration = Duration::from_secs(60);
 
 /// What of it, and how.
@@ -36,7 +37,7 @@ pub struct Options {
     systems: Vec<Kind>,
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     harness::postfix::installed()?;
     let common = &options.common;
@@ -108,7 +109,7 @@ fn time_replies() -> Result<Vec<Duration>> {
     (0..MESSAGES).map(one).collect()
 }
 
-/// Appends to a file, as a program would that wants to keep a message.
+/// Times appending to a file and syncing it, the minimum needed to store a message.
 fn time_syncs(dir: &Path) -> Result<Vec<Duration>> {
     let file = tempfile::tempfile_in(dir)?;
     let one = |number: usize| {

@@ -1,4 +1,4 @@
-//! smtp-sink behind a system, smtp-source in front of it, and what passes between them.
+//! Generates load with smtp-source and counts deliveries with smtp-sink.
 
 use std::io::Read;
 use std::process::Stdio;
@@ -13,44 +13,45 @@ use harness::netns::Namespace;
 
 use crate::KeepRunning;
 
-/// Where every system listens, in its own namespace.
+/// The address on which every system under test listens, in its own network namespace.
 pub const SYSTEM: &str = "127.0.0.1:2525";
 /// Where the sink listens.
 pub const SINK_PORT: u16 = 2526;
-/// What comes after the last message has arrived (settles, removal from the queue) is counted too.
+/// Extra time after the last delivery, so that cleanup work (settling, removal from the queue) is
+/// counted.
 const CLEANUP_TIME: Duration = Duration::from_millis(500);
-/// Between two looks at the sink's counter.
+/// Poll interval for the sink's counter.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How messages are sent.
+/// The parameters of the SMTP load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadShape {
-    /// Octets of content after the header.
+    /// The body size, in bytes.
     pub body_bytes: u32,
-    /// SMTP sessions at a time.
+    /// The number of concurrent SMTP sessions.
     pub sessions: u32,
-    /// Messages follow each other over the same connections.
+    /// Whether connections are reused for further messages.
     pub reuse_connections: bool,
 }
 
-/// What a run was.
+/// The results of one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Run {
-    /// Messages.
+    /// The number of messages sent.
     pub messages: u64,
-    /// From the first connection to the last message in the sink.
+    /// Seconds from the first connection until the last message reached the sink.
     pub seconds: f64,
-    /// Until smtp-source had its last 250.
+    /// Seconds until smtp-source got its last 250.
     pub accepted_seconds: f64,
     /// CPU time of the system under test, seconds.
     pub cpu: f64,
     /// CPU time of smtp-source and smtp-sink, seconds.
     pub tools_cpu: f64,
-    /// Messages that came more than once.
+    /// The number of duplicate deliveries.
     pub duplicates: u64,
 }
 
-/// smtp-sink, which counts.
+/// A running smtp-sink and its message count.
 #[derive(Debug)]
 pub struct Sink {
     process: Process,
@@ -59,7 +60,7 @@ pub struct Sink {
 }
 
 impl Sink {
-    /// Starts it.
+    /// Starts smtp-sink in the namespace.
     pub fn start(namespace: &Namespace) -> Result<Sink> {
         let mut command = namespace.command("smtp-sink");
         command
@@ -76,7 +77,7 @@ impl Sink {
             let mut buffer = [0; 8192];
             let mut rest = String::new();
             while let Ok(n @ 1..) = output.read(&mut buffer) {
-                // "sess=1 quit=0 mesg=17\r", again and again.
+                // smtp-sink repeatedly prints `sess=1 quit=0 mesg=17\r`.
                 rest.push_str(&String::from_utf8_lossy(&buffer[..n]));
                 let Some((whole, begun)) = rest.rsplit_once('\r') else {
                     continue;
@@ -108,11 +109,11 @@ impl Drop for Sink {
     }
 }
 
-/// Where load is made.
+/// Sends load to one system under test.
 pub struct Bench<'a> {
     /// The system's namespace.
     pub namespace: &'a Namespace,
-    /// Behind it.
+    /// The system's next hop.
     pub sink: &'a Sink,
     /// Processes of the system.
     pub pids: Vec<u32>,
@@ -121,7 +122,7 @@ pub struct Bench<'a> {
 }
 
 impl Bench<'_> {
-    /// Waits until a message passes: a system that has just been started may refuse some.
+    /// Waits until one message is relayed. A system that has just started may reject some.
     pub fn wait_until_relaying(&self, limit: Duration) -> Result<()> {
         let until = Instant::now() + limit;
         let one = LoadShape {
@@ -145,13 +146,13 @@ impl Bench<'_> {
         }
     }
 
-    /// Sends so many messages and waits until the sink has them.
+    /// Sends `messages` messages and waits until the sink has them.
     pub fn send(&self, shape: LoadShape, messages: u64, limit: Duration) -> Result<Run> {
         let before = self.sink.count();
         let tools = [self.sink.process.pid()];
         let (cpu, sink_cpu) = (child::cpu(&self.pids), child::cpu(&tools));
         let begun = Instant::now();
-        // Arrival is watched while it is sent: some systems are done before smtp-source is.
+        // Watch arrivals while sending, because some systems finish before smtp-source does.
         let (source, ended) = std::thread::scope(|scope| {
             let waiter = scope.spawn(|| {
                 let wait_for_count = self.wait_for_count(before + messages, limit);
@@ -178,7 +179,7 @@ impl Bench<'_> {
         })
     }
 
-    /// Runs smtp-source to its end and gives its CPU time.
+    /// Runs smtp-source to completion and returns its CPU time.
     fn source(&self, shape: LoadShape, messages: u64, limit: Duration) -> Result<Duration> {
         let before = child::reaped_cpu();
         let mut command = self.namespace.command("smtp-source");

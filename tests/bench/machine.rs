@@ -1,4 +1,4 @@
-//! What the figures were measured on.
+//! Describes the machine that the benchmarks run on.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::{Value, json};
 
-/// How long each kind of flush is tried.
+/// How long each kind of flush is measured.
 const MEASURE_TIME: Duration = Duration::from_secs(1);
-/// One write, bytes: a small message.
+/// The size of one write in bytes, like a small message.
 const WRITE_BYTES: usize = 4096;
-/// The file that is written again and again, bytes.
+/// The size of the file that is overwritten repeatedly, in bytes.
 const FILE: u64 = 16 << 20;
 
-/// Prints the facts and gives them for the JSON line.
+/// Prints the machine's properties and returns them for the JSON output.
 pub fn facts(dir: &Path) -> Result<Value> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let cpuinfo = read("/proc/cpuinfo");
@@ -48,7 +48,7 @@ pub fn facts(dir: &Path) -> Result<Value> {
     }))
 }
 
-/// Flushes a second, by one thread.
+/// Measures single-threaded flushes per second, either appending or overwriting an existing file.
 fn flushes(dir: &Path, preallocated: bool) -> Result<f64> {
     let file = tempfile::tempfile_in(dir)?;
     if preallocated {

@@ -43,7 +43,7 @@ mod smtp;
 mod spread;
 mod systems;
 
-// As the program has it: raft and log alone must not lose or win by another allocator.
+// Use the same allocator as the program, so that it does not skew the baseline.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -123,7 +123,8 @@ impl Common {
     }
 }
 
-/// False as soon as someone wants it to end: what waits looks at it, and all that was started is taken away in order.
+/// A flag that turns false on interruption. Waiting code polls it, so everything that was started
+/// is stopped cleanly.
 #[derive(Clone, Debug)]
 struct KeepRunning(Arc<AtomicBool>);
 

@@ -1,7 +1,7 @@
-//! What a million messages that wait cost: memory of a queue process, the rate at which more are taken beside the rate when
-//! the queue was empty, and the time from a restart to the first grant.
+//! Measures the cost of a million queued messages: the queue process's memory, the append rate
+//! compared with an empty queue, and the time from a restart to the first lease grant.
 //!
-//! One queue node with its own disk; nobody delivers, so all of it waits.
+//! One queue node runs with its own disk. Nothing is delivered, so all mail stays queued.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,13 +17,13 @@ use serde_json::json;
 
 use crate::{KeepRunning, bare};
 
-/// Appends that wait for their answer at a time.
+/// The number of concurrent appends.
 const IN_FLIGHT: usize = 128;
 /// How long a rate is measured.
 const MEASURED: Duration = Duration::from_secs(5);
-/// For the restart.
+/// Timeout for the restart.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Domains of the mail that waits.
+/// The number of recipient domains.
 const DESTINATIONS: u64 = 1_000;
 
 /// What of it, and how.
@@ -40,7 +40,7 @@ pub struct Options {
     replicas: u32,
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     let sink = Sink::start().await?;
     let spec = Spec {
@@ -70,14 +70,14 @@ pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     }
     let full = rate(&done, go_on).await?;
     appending.shutdown().await;
-    // What is under way is flushed, compaction calms down.
+    // Let pending writes flush and compaction settle.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let rss_full = rss(&mut cluster)?;
     let queued = cluster.admin()?.admin().summary(1).await?.messages;
     for name in cluster.names("queue-") {
         cluster.kill(&name)?;
     }
-    // It waits for the queue: the first delivery is the first grant.
+    // The delivery node waits for the queue, so the first delivery marks the first lease grant.
     cluster.spawn("delivery-1")?;
     let begun = Instant::now();
     for name in cluster.names("queue-") {
@@ -111,10 +111,11 @@ fn appenders(
         let (client, body, done) = (client.clone(), body.clone(), done.clone());
         tasks.spawn(async move {
             for n in worker.. {
-                // One in a thousand domains is relayed; the rest waits for a delivery node that is not there.
+                // Only one of the thousand domains has a route. All mail waits, because no delivery
+                // node runs.
                 let recipient = format!("parked@d{}.test", n % DESTINATIONS);
                 match queue::append(&client, &recipient, &body).await.1 {
-                    // As good: the answer to the first try was lost.
+                    // `AlreadyQueued` counts too: the response to the first attempt was lost.
                     AppendResult::Created | AppendResult::AlreadyQueued => {
                         done.fetch_add(1, Ordering::Relaxed)
                     }
@@ -127,7 +128,7 @@ fn appenders(
     tasks
 }
 
-/// Messages a second over [`MEASURED`].
+/// Returns messages per second over [`MEASURED`].
 async fn rate(done: &AtomicU64, go_on: &KeepRunning) -> Result<f64> {
     tokio::time::sleep(Duration::from_secs(1)).await;
     ensure!(go_on.is_set(), "interrupted");
@@ -137,7 +138,7 @@ async fn rate(done: &AtomicU64, go_on: &KeepRunning) -> Result<f64> {
     Ok(count as f64 / begun.elapsed().as_secs_f64())
 }
 
-/// Memory of the largest queue process, octets.
+/// Returns the memory of the largest queue process, in bytes.
 fn rss(cluster: &mut Cluster) -> Result<u64> {
     let mut most = 0;
     for name in cluster.names("queue-") {

@@ -1,6 +1,6 @@
-//! Medians, and a table whose rows appear as soon as they are known.
+//! Medians, and a table that can be printed row by row.
 
-/// The middle one; of an even number, the mean of both.
+/// Returns the median, or NaN if there are no values.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;
@@ -11,32 +11,32 @@ pub fn median(mut values: Vec<f64>) -> f64 {
     }
 }
 
-/// A table in Markdown, which is also readable as it is.
+/// A Markdown table that is also readable as plain text.
 pub struct Table {
     columns: Vec<&'static str>,
 }
 
-/// The narrowest column; names of systems are longer than their column's.
+/// Minimum column width.
 const WIDTH_MIN: usize = 6;
-/// The column of names.
+/// Width of the column of system names, which are longer than its header.
 const WIDTH_NAME: usize = 16;
 
 impl Table {
-    /// With these columns.
+    /// Creates a table with these column headers.
     pub fn new(columns: &[&'static str]) -> Table {
         Table {
             columns: columns.to_vec(),
         }
     }
 
-    /// Its first two lines.
+    /// Formats the header and separator lines.
     pub fn head(&self) -> String {
         let names: Vec<String> = self.columns.iter().map(|name| (*name).to_owned()).collect();
         let rule: Vec<String> = self.widths().map(|width| "-".repeat(width + 2)).collect();
         format!("{}\n|{}|", self.row(&names), rule.join("|"))
     }
 
-    /// A line.
+    /// Formats one row.
     pub fn row(&self, cells: &[String]) -> String {
         let cells: Vec<String> = self
             .widths()

@@ -1,4 +1,4 @@
-//! End to end by SMTP: every system takes the same mail from smtp-source and hands it to smtp-sink.
+//! End-to-end SMTP benchmark. Every system relays the same mail from smtp-source to smtp-sink.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use crate::report::{Table, median};
 use crate::systems::{Kind, System};
 use crate::{Common, KeepRunning, machine};
 
-/// A system that has been started takes mail after this long at most.
+/// Timeout for a started system to accept mail.
 const START_LIMIT: Duration = Duration::from_secs(60);
-/// Sent before it is measured, to fill caches and find the rate; at least this many a session.
+/// Base number of warm-up messages, which fill caches and give an estimate of the rate.
 const WARM_UP: u64 = 300;
-/// More would measure the same thing, for longer.
+/// Maximum messages per run. More would only take longer.
 const MESSAGES_MAX: u64 = 200_000;
 
 /// What of it, and how.
@@ -74,7 +74,7 @@ impl Options {
     }
 }
 
-/// One system under one shape of load, medians of its runs.
+/// The median results of one system under one load shape.
 struct Cell {
     rate: f64,
     accepted_rate: f64,
@@ -85,7 +85,7 @@ struct Cell {
     rates: Vec<f64>,
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
     harness::postfix::installed()?;
     let common = &options.common;
@@ -158,7 +158,8 @@ fn to_json(kind: Kind, shape: LoadShape, cell: &Cell, ratio: Option<f64>) -> Val
     })
 }
 
-/// Starts all systems, and gives each one run in every round, so that a change of the machine's speed meets them alike.
+/// Starts all systems and runs each once per round, so that changes in machine speed affect them
+/// equally.
 fn run_interleaved(
     shape: LoadShape,
     options: &Options,
@@ -180,9 +181,9 @@ fn run_interleaved(
 struct Candidate {
     system: System,
     sink: Sink,
-    // After what uses it.
+    // Declared after its users, so that it is dropped last.
     namespace: Namespace,
-    /// The length of the first run is estimated from it.
+    /// The warm-up run, from which the first run's length is estimated.
     warm_up: Option<Run>,
     runs: Vec<Run>,
 }
@@ -241,7 +242,7 @@ impl Candidate {
     }
 }
 
-/// Twice what a run should take, and what a slow machine needs beside.
+/// Returns a run's timeout: a multiple of its target duration, plus slack for a slow machine.
 fn limit(options: &Options) -> Duration {
     options.common.duration() * 4 + Duration::from_secs(60)
 }

@@ -1,9 +1,9 @@
-//! What more queue nodes bring: six beside three, each with a disk that takes only so many octets a second.
+//! Compares the throughput of six queue nodes with that of three, each with a rate-limited disk.
 //!
-//! Every group has three replicas however many nodes there are, so twice the nodes carry half of the groups each and
-//! write half of the octets: twice the appends is the most that six disks can give. One machine's processor is shared by
-//! all of them, so the limit of the disks must be low enough that they, and not the processor, are what is full: the
-//! table says how busy it was.
+//! Every group has three replicas regardless of the node count. With twice the nodes, each carries
+//! half the groups and writes half the bytes, so at best throughput doubles. All nodes share one
+//! machine's CPU, so the disk limit must be low enough to be the bottleneck. The table shows the
+//! CPU load.
 
 use anyhow::Result;
 use clap::Args;
@@ -15,11 +15,12 @@ use crate::bare::Rate;
 use crate::report::{Table, median};
 use crate::{Common, KeepRunning, machine};
 
-/// Client ports of the queue nodes; their peer ports follow. Below those that Linux gives to outgoing connections.
+/// First client port of the queue nodes, followed by their peer ports. It is below Linux's
+/// ephemeral range.
 const PORT: u16 = 27_300;
-/// How many queue nodes are held against each other.
+/// The cluster sizes that are compared.
 const NODES: [u16; 2] = [3, 6];
-/// As a cluster of the chart has: enough that six nodes can share them evenly.
+/// The chart's default, which is enough for six nodes to share evenly.
 const SHARDS: u32 = 16;
 
 /// With what load.
@@ -38,7 +39,7 @@ pub struct Options {
     disk_mib_per_second: u64,
 }
 
-/// Measures and prints.
+/// Runs the benchmark and prints the results.
 pub fn run(
     options: &Options,
     go_on: &KeepRunning,
@@ -87,7 +88,7 @@ pub fn run(
     Ok(())
 }
 
-/// One run with so many queue nodes.
+/// Measures one run with `nodes` queue nodes.
 async fn measure(options: &Options, nodes: u16, go_on: &KeepRunning) -> Result<Rate> {
     let common = &options.common;
     let program = common.program()?;

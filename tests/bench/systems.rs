@@ -1,4 +1,5 @@
-//! The systems that are measured, each in its own network namespace with its data under the same directory.
+//! The systems under test. Each has its own network namespace, with its data under the same
+//! directory.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -17,7 +18,7 @@ use crate::load::{SINK_PORT, SYSTEM};
 
 /// Where the queue nodes of a cluster listen.
 pub const QUEUE_PORT: u16 = 7100;
-/// As `up` has, so that the two are compared.
+/// The same number of shards as `up`, so that the results are comparable.
 const SHARDS: u32 = 4;
 
 /// What is measured.
@@ -40,7 +41,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// For the table.
+    /// Returns the system's name in the results table.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Postfix => "postfix",
@@ -54,10 +55,10 @@ impl Kind {
     }
 }
 
-/// A system that runs. Dropped, it is stopped; its directory is removed.
+/// A running system. Dropping it stops the system and removes its directory.
 pub struct System {
     running: Running,
-    // After what uses it.
+    // Declared after its users, so that it is dropped last.
     _dir: tempfile::TempDir,
 }
 
@@ -69,7 +70,7 @@ enum Running {
 }
 
 impl System {
-    /// Starts it. Postroad also gets the file `resources`.
+    /// Starts a system. Postroad also gets the file `resources`.
     pub fn start(
         kind: Kind,
         program: &Path,
@@ -80,7 +81,7 @@ impl System {
         let dir = tempfile::Builder::new()
             .prefix("postroad-bench-")
             .tempdir_in(parent)?;
-        // Postfix's processes are other users.
+        // Postfix's processes run as other users.
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
         let files = || {
             let files = relay_to(
@@ -119,7 +120,7 @@ impl System {
         Ok(System { running, _dir: dir })
     }
 
-    /// All its processes, or those from which they descend.
+    /// Returns the ids of the system's processes, or of their ancestors.
     pub fn pids(&self) -> Vec<u32> {
         match &self.running {
             Running::Postfix(postfix) => vec![postfix.pid()],
@@ -143,7 +144,7 @@ fn up(dir: &Path, files: &Path, replicas: u32, mut command: Command) -> Result<P
     start(dir, "up", &mut command)
 }
 
-/// Postfix with its defaults, which stop neither 100 sessions nor one client.
+/// Returns Postfix's default setup, adjusted to allow 100 sessions from one client.
 fn plain() -> Setup {
     Setup::new(SYSTEM)
         .set("relayhost", &format!("[127.0.0.1]:{SINK_PORT}"))
@@ -153,8 +154,9 @@ fn plain() -> Setup {
         .set("smtpd_recipient_restrictions", "permit_mynetworks, reject")
 }
 
-/// Postfix for a relay under load: 100 deliveries at a time, processes that live long, no pause when mail comes in
-/// faster than it leaves. Durability is untouched: a file and its fsync for each message.
+/// Tunes Postfix for a busy relay: 100 concurrent deliveries, long-lived processes, and no delay
+/// when mail arrives faster than it leaves. Durability is unchanged, with one file and fsync per
+/// message.
 fn postfix(plain: Setup) -> Setup {
     plain
         .set("default_process_limit", "300")

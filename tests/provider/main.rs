@@ -1,9 +1,10 @@
-//! A provider to try the relay with (docs/relay-through-a-provider.md): it takes mail with OAuth 2.0 tokens only, and prints it.
+//! A fake provider for trying out `docs/relay-through-a-provider.md`. It accepts mail only with
+//! OAuth 2.0 tokens, and prints each envelope.
 
 use anyhow::{Context, Result};
 use harness::provider::{Provider, Rules};
 
-/// As `tests/examples/provider` names them.
+/// The addresses used in `tests/examples/provider`.
 const SMTP: &str = "127.0.0.1:2587";
 const TOKENS: &str = "127.0.0.1:8443";
 const CERTIFICATE: &str = "provider.crt";

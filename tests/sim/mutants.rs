@@ -1,6 +1,7 @@
-//! Plants each bug in turn, runs its scenario or seeds until it shows, and prints a table of the results:
-//! `cargo run -p sim --features planted-bugs --bin mutants`. `SEEDS=n`: how many seeds a bug may survive. `BUG=name`: only that one.
-//! `PROFILE=name`: all of them there.
+//! Mutation testing for the simulator. Injects each bug in turn, runs its scenario or seeds until
+//! it is detected, and prints a table. Run with `cargo run -p sim --features planted-bugs --bin
+//! mutants`. \n`SEEDS=n` sets the number of seeds to try, `BUG=name` selects one bug, and
+//! `PROFILE=name` searches for all bugs in that profile.
 
 use std::process::ExitCode;
 use std::sync::OnceLock;
@@ -9,9 +10,9 @@ use std::time::Instant;
 
 use sim::{Bug, Profile, Search, all_bugs, env_number, find_failing_seed};
 
-/// Seeds that a planted bug may survive.
+/// Default number of seeds to try per bug.
 const SEEDS: u64 = 2000;
-/// Characters of a failure in the table.
+/// Maximum characters of a failure message in the table.
 const TEXT_MAX: usize = 110;
 
 fn main() -> ExitCode {

@@ -1,7 +1,7 @@
-//! With a real Postfix on both sides: as the client that relays to our edge, and as the next hop behind our delivery.
+//! Interoperability tests with a real Postfix as both the client and the next hop.
 //!
-//! A missing Postfix is a failure; `POSTROAD_SKIP_INTEROP=1` leaves these tests out. They need root, because each Postfix
-//! has a configuration and a queue of its own.
+//! A missing Postfix is a failure; `POSTROAD_SKIP_INTEROP=1` skips these tests. They need root,
+//! because each Postfix has its own config and queue.
 
 #[path = "interop/chunking.rs"]
 mod chunking;
@@ -53,10 +53,10 @@ use dialogue::Dialogue;
 use report::Report;
 use world::{Spec, World};
 
-/// Mail that nothing holds up arrives within this time, on a machine that does other things as well.
+/// Timeout for undelayed mail to arrive on a busy machine.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs a test where it can be run.
+/// Runs a test in a new environment, unless interop tests are skipped.
 fn with_world(spec: Spec, test: impl FnOnce(&mut World) -> Result<()>) {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
         eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
@@ -70,7 +70,8 @@ fn with_world(spec: Spec, test: impl FnOnce(&mut World) -> Result<()>) {
     }
 }
 
-/// Content that programs on the way like to change: dots, spaces at ends of lines, a long line, octets above 127.
+/// Returns content that relays tend to alter: leading dots, trailing spaces, a long line and 8-bit
+/// bytes.
 fn content(subject: &str) -> Vec<u8> {
     let mut text = format!(
         "From: Sender <sender@origin.test>\nTo: alice@example.com\nSubject: {subject}\n\
@@ -123,7 +124,7 @@ fn connections_from_and_to_postfix_are_reused() {
             front.contains("conn_use="),
             "Postfix used no connection to us twice:\n{front}"
         );
-        // "disconnect from localhost[127.0.0.1] ehlo=1 mail=9 rcpt=9 data=9 commands=28", of each of our connections.
+        // Postfix logs one `connect from` line for each of the relay's connections.
         let back = world.back_log();
         let connections = back.matches(": connect from").count();
         ensure!(
@@ -153,7 +154,7 @@ fn eight_bits_and_utf8_addresses_pass_from_postfix_through_us_to_postfix() {
              Message-ID: <utf8@origin.test>\nContent-Transfer-Encoding: 8bit\n\n"
             .to_owned()
             .into_bytes();
-        // Not UTF-8: a body may hold any octets with 8BITMIME.
+        // Invalid UTF-8, which 8BITMIME allows in a body.
         sent.extend([b'8', 0xe9, 0xff, 0x80, b'\n']);
         dialogue.content(&sent)?;
         dialogue.expect("QUIT", 221)?;
@@ -164,7 +165,7 @@ fn eight_bits_and_utf8_addresses_pass_from_postfix_through_us_to_postfix() {
             text.contains("Return-Path: <gr\u{fc}\u{df}e@origin.test>"),
             "{text}"
         );
-        // RFC 6531 section 4.3: the protocol of the trace field says it.
+        // RFC 6531 section 4.3: the `ReceiverStats` field's protocol indicates SMTPUTF8.
         ensure!(
             text.contains("with UTF8SMTP"),
             "our trace field lacks UTF8SMTP:\n{text}"
@@ -229,7 +230,7 @@ fn oversized_message_is_rejected_at_edge_or_bounced() {
         let refusal = dialogue.command("MAIL FROM:<sender@origin.test> SIZE=262145")?;
         ensure!(refusal.starts_with("552 5.3.4"), "{refusal}");
         dialogue.expect("QUIT", 221)?;
-        // Postfix knows our limit from the EHLO reply and returns it without asking.
+        // Postfix sees the limit in the EHLO reply and bounces the message without sending it.
         let mut large = content("large");
         large.extend(b"0123456789\n".repeat(30_000));
         world.swaks(
@@ -243,7 +244,7 @@ fn oversized_message_is_rejected_at_edge_or_bounced() {
             world::until(ARRIVAL_TIMEOUT, || world.front_log().contains(expected)),
             "Postfix did not find it too large for us"
         );
-        // Ours to take, and too large for the next hop.
+        // Small enough for the edge, but too large for the next hop.
         let mut medium = content("medium");
         medium.extend(b"0123456789\n".repeat(15_000));
         world.swaks(
@@ -280,7 +281,8 @@ fn a_greylisted_message_waits_and_is_taken_the_next_time() {
         );
         ensure!(world.count("alice") == 0, "it was delivered all the same");
         world.lift_greylisting()?;
-        // Postfix reads its tables once a process: ours must have closed its idle connection (the first one was the test's).
+        // Postfix reads its tables once per process, so wait until the relay closes its idle
+        // connection. The first disconnect was the test's.
         ensure!(
             world::until(ARRIVAL_TIMEOUT, || world
                 .back_log()

@@ -1,4 +1,4 @@
-//! The manual is true where a program can tell: its links, its table of pages, the versions that it names.
+//! Automated checks of the manual: links, the table of pages and documented versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,7 +15,7 @@ fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// README and every page below `docs`.
+/// Returns the top-level Markdown files and every page under `docs`.
 fn pages() -> Vec<PathBuf> {
     let mut pages = vec![
         root().join("README.md"),
@@ -32,7 +32,7 @@ fn pages() -> Vec<PathBuf> {
     pages
 }
 
-/// The lines that are text and no example.
+/// Returns the lines outside code blocks.
 fn prose(page: &str) -> impl Iterator<Item = &str> {
     let mut example = false;
     page.lines().filter(move |line| {
@@ -42,14 +42,14 @@ fn prose(page: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Where the links of a page lead, without those to other sites.
+/// Returns a page's link targets, excluding external ones.
 fn links(page: &str) -> Vec<String> {
     let ends = prose(page).flat_map(|line| line.split("](").skip(1));
     let targets = ends.filter_map(|rest| rest.split_once(')').map(|(target, _)| target.to_owned()));
     targets.filter(|target| !target.contains("://")).collect()
 }
 
-/// The names under which GitHub finds the headings of a page.
+/// Returns the anchors that GitHub generates for a page's headings.
 fn anchors(page: &str) -> BTreeSet<String> {
     let headings = prose(page).filter(|line| line.starts_with('#'));
     let text = headings.map(|line| line.trim_start_matches('#').trim().to_lowercase());
@@ -119,7 +119,8 @@ fn troubleshooting_covers_exactly_the_condition_types() {
     );
 }
 
-/// Where the code says which version of a stored format it writes, and what `docs/formats.md` calls that format.
+/// Each storage format's source file, the text before its version number, and its name in
+/// `docs/formats.md`.
 const FORMATS: [(&str, &str, &str); 6] = [
     (
         "crates/wal/src/record.rs",
@@ -186,7 +187,7 @@ const UNINSTALL: &str = "tests/cluster/suite/uninstall.rs";
 const IMAGE: &str = "tests/cluster/suite/image.rs";
 const BACKUP: &str = "tests/cluster/suite/backup.rs";
 
-/// Page, section, the number of its command blocks, and the test that takes them from the page.
+/// Page, section, number of command blocks, and the test that runs them.
 const RUN: &[(&str, &str, usize, &str)] = &[
     ("README.md", "Run it", 3, PROCESSES),
     ("docs/install.md", "Operator and relay", 1, README),

@@ -1,4 +1,4 @@
-//! House rules that a compiler does not know: who may use whom, what lies where, how long a file is, which RFCs are named.
+//! Repository lints: allowed dependencies, file layout, file length and cited RFCs.
 
 #[path = "tidy/graph.rs"]
 mod graph;
@@ -12,7 +12,7 @@ use std::process::Command;
 
 use graph::{GRAPH, TEST_PACKAGES};
 
-/// Lines of a file at most.
+/// Maximum lines per file.
 const FILE_LINES_MAX: usize = 500;
 /// Files that are longer and are to be split; nothing may be added here.
 const TOO_LONG: &[&str] = &[];
@@ -24,7 +24,7 @@ fn root() -> PathBuf {
         .into()
 }
 
-/// Files that are or would be committed, by their path from the top, with their text. Files that are no text are left out.
+/// Returns the path and content of every tracked or unignored text file.
 fn files() -> Vec<(String, String)> {
     let out = Command::new("git")
         .args([
@@ -49,7 +49,7 @@ fn is_rust(name: &str) -> bool {
     name.ends_with(".rs") && !name.starts_with("proto/src/gen/")
 }
 
-/// Every package of the workspace with what it depends on outside its tests.
+/// Returns each workspace package with its normal dependencies.
 fn packages() -> BTreeMap<String, BTreeSet<String>> {
     let out = Command::new(env!("CARGO"))
         .args([
@@ -104,7 +104,7 @@ fn crates_use_only_what_the_code_map_allows() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// The drawing leaves out an arrow where a longer path leads to the same crate.
+/// The diagram omits an edge if a longer path leads to the same crate.
 #[test]
 fn the_architecture_draws_the_crate_graph() {
     let graph: imports::Graph<'_> = GRAPH
@@ -177,11 +177,11 @@ fn every_file_has_a_module_comment() {
     assert!(silent.is_empty(), "these open without `//!`: {silent:?}");
 }
 
-/// A file of tests that no module names is never compiled, and nobody misses its tests.
+/// A test file that no `mod` declares is never compiled, so its tests would silently not run.
 #[test]
 fn every_file_is_compiled() {
     let files = files();
-    // Found by Cargo itself, or named in a manifest.
+    // Crate roots are found by Cargo or named in a manifest.
     let is_root = |name: &str, stem: &str| {
         let mut manifests = files
             .iter()
@@ -215,7 +215,7 @@ fn every_file_is_compiled() {
     assert!(stray.is_empty(), "no `mod` names these: {stray:?}");
 }
 
-/// What nobody says in a log, an error or a manual, and what is said there.
+/// Phrases banned from logs, errors and the manual, with their replacements.
 const PHRASES: [(&str, &str); 6] = [
     ("stays in use", "keeping the previous ..."),
     ("stay in use", "keeping the previous ..."),
@@ -234,7 +234,7 @@ fn texts_avoid_banned_phrases() {
             continue;
         }
         let lines = text.lines().enumerate();
-        // Comments speak of values.
+        // Skip comments, which may use these phrases about values.
         for (number, line) in lines.filter(|(_, line)| !line.trim_start().starts_with("//")) {
             let phrase = PHRASES.iter().find(|(phrase, _)| line.contains(phrase));
             found.extend(
@@ -247,7 +247,7 @@ fn texts_avoid_banned_phrases() {
 
 #[test]
 fn no_todo_or_unimplemented_macros() {
-    // Put together, so that this file does not find itself.
+    // Concatenated, so that this file does not match itself.
     let macros = [["todo", "!("].concat(), ["unimplemented", "!("].concat()];
     let left: Vec<String> = files()
         .into_iter()
@@ -263,7 +263,7 @@ fn no_file_has_machine_specific_paths() {
     let mut found = Vec::new();
     for (name, text) in files() {
         for (number, line) in text.lines().enumerate() {
-            // What comes before the slash may be a relative path or an address.
+            // Ignore matches inside a relative path or a URL.
             let absolute = places.iter().any(|place| {
                 line.match_indices(place.as_str()).any(|(at, _)| {
                     !line[..at].ends_with(|c: char| c.is_alphanumeric() || c == '.' || c == '}')
@@ -295,7 +295,7 @@ fn every_rfc_that_is_cited_is_in_the_table() {
     assert!(unknown.is_empty(), "not in docs/rfcs.md: {unknown:?}");
 }
 
-/// Numbers that follow `RFC `.
+/// Returns the RFC numbers cited in `text`.
 fn rfcs(text: &str) -> BTreeSet<u32> {
     text.match_indices("RFC ")
         .filter_map(|(at, word)| {

@@ -1,4 +1,4 @@
-//! One CA with its key: generated here, or imported from a Secret of the user.
+//! A CA and its key, either generated or imported from a user's Secret.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,19 +13,19 @@ pub type SecretData = BTreeMap<String, Vec<u8>>;
 
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
-/// Octets that make one line of 64 characters in PEM (RFC 7468 section 2).
+/// Bytes encoded by one 64-character PEM line (RFC 7468 section 2).
 const PEM_LINE_BYTES: usize = 48;
-/// Lifetime of the leaf with which an imported CA is tried. It is verified once and thrown away.
+/// Lifetime of the leaf certificate used to test an imported CA. It is verified once and discarded.
 const TEST_LEAF_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A CA that can sign the certificates of a relay's nodes.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Ca {
-    /// PEM that ends with a line break.
+    /// The CA certificate in PEM, ending with a line break.
     pub certificate: String,
     pub(crate) key: String,
     pub(crate) not_before: i64,
-    /// When it expires, seconds since the Unix epoch.
+    /// Expiry time, in seconds since the Unix epoch.
     pub not_after: i64,
 }
 
@@ -43,7 +43,7 @@ impl Ca {
         read.ok_or(PkiError::Make(rcgen::Error::CouldNotParseCertificate))
     }
 
-    /// Reads a CA as it was stored. `None`: it is damaged.
+    /// Parses a stored CA. Returns `None` if it is corrupt.
     pub(crate) fn from_stored(certificate: &[u8], key: &[u8]) -> Option<Ca> {
         let first = keys::certificates(certificate).ok()?.into_iter().next()?;
         Some(Ca {
@@ -54,11 +54,12 @@ impl Ca {
         })
     }
 
-    /// Imports `tls.crt` and `tls.key`, or else `ca.crt` and `ca.key`. Of a chain it takes only the certificate of the key: nodes that
-    /// trusted the root would accept whatever its other intermediates sign.
+    /// Imports `tls.crt` and `tls.key`, or else `ca.crt` and `ca.key`. From a chain, takes only the
+    /// certificate that matches the key. Nodes that trusted the root would accept anything its
+    /// other intermediates sign.
     ///
     /// # Errors
-    /// Why it cannot be used, and what to do.
+    /// Returns why the CA cannot be used and how to fix it.
     pub fn import(entries: &SecretData, cluster: &str, now: SystemTime) -> Result<Ca, String> {
         let forms = [("tls.crt", "tls.key"), ("ca.crt", "ca.key")];
         let (chain_name, key_name) = forms
@@ -124,12 +125,13 @@ impl Ca {
         })
     }
 
-    /// Whether it came from a Secret of the user.
+    /// Returns whether the CA was imported from a user's Secret.
     pub fn is_imported(&self) -> bool {
         self.certificate.starts_with(pki::CLUSTER_LINE)
     }
 
-    /// When two thirds of its lifetime have passed, seconds since the Unix epoch.
+    /// Returns the time at which two thirds of the CA's lifetime have passed, in seconds since the
+    /// Unix epoch.
     pub fn renew_at(&self) -> i64 {
         self.not_after - (self.not_after - self.not_before) / 3
     }
@@ -142,7 +144,7 @@ fn verify_can_sign(ca: &CertificateAndKey, now: SystemTime) -> Result<(), String
     proto::tls::verify_leaf(&ca.certificate, &leaf.certificate, now)
 }
 
-/// The text of a bundle up to the end of its first certificate.
+/// Returns a PEM bundle's text up to the end of its first certificate.
 pub fn first_certificate(bundle: &str) -> &str {
     bundle
         .split_inclusive(END)

@@ -1,4 +1,5 @@
-//! Asks a node which bundle and leaf it has loaded. It says so in its metrics, which need no certificate and which every version serves.
+//! Queries which CA bundle and leaf certificate a node has loaded. This uses the node's metrics,
+//! which need no client certificate and which every version serves.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -14,22 +15,23 @@ use proto::pki::short_hash;
 use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
-/// A healthy node answers in milliseconds, and a slow one is asked again.
+/// Request timeout. A healthy node responds in milliseconds, and a slow one is retried.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest page of metrics that is read, octets: it bounds the operator's memory whatever answers at a pod's address.
+/// Maximum size of a metrics response, in bytes. It bounds the operator's memory, whatever responds
+/// at a pod's address.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
-/// What tells one leaf or bundle from another.
+/// Identifies a leaf certificate or CA bundle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CertFingerprint {
     /// Expiry of the first certificate, seconds since the Unix epoch.
     pub not_after: i64,
-    /// See [`short_hash`]. Older programs do not report it.
+    /// See [`short_hash`]. Older versions do not report it.
     pub hash: Option<u64>,
 }
 
 impl CertFingerprint {
-    /// The mark of a leaf in PEM.
+    /// Computes the fingerprint of a PEM leaf certificate.
     pub fn from_leaf_pem(pem: &[u8]) -> Option<CertFingerprint> {
         let leaf = keys::certificates(pem).ok()?.into_iter().next()?;
         Some(CertFingerprint {
@@ -38,26 +40,26 @@ impl CertFingerprint {
         })
     }
 
-    /// Whether a node that reports this has loaded `wanted`.
+    /// Returns whether a node that reports this fingerprint has loaded `wanted`.
     pub(crate) fn confirms(self, wanted: CertFingerprint) -> bool {
         self.not_after == wanted.not_after && (self.hash.is_none() || self.hash == wanted.hash)
     }
 }
 
-/// What a node uses for new connections.
+/// The certificates that a node uses for new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadedCerts {
-    /// The CAs that it trusts.
+    /// The CAs that the node trusts.
     pub bundle: CertFingerprint,
-    /// Its own certificate.
+    /// The node's own certificate.
     pub leaf: CertFingerprint,
 }
 
 impl LoadedCerts {
-    /// Asks the node whose health port is at `address`.
+    /// Queries the node whose health port is at `address`.
     ///
     /// # Errors
-    /// Why there is no answer.
+    /// Fails if the node does not respond or serves no certificate metrics.
     pub async fn query(address: SocketAddr) -> Result<LoadedCerts, String> {
         let page = tokio::time::timeout(TIMEOUT, fetch(address))
             .await

@@ -1,6 +1,8 @@
-//! Explores every order of events in two rotations, and checks in each state that all nodes and the operator trust each other.
+//! Model checker that explores every order of events in two CA rotations. In each state, it checks
+//! that all nodes and the operator trust each other.
 //!
-//! Each write of the operator is an event of its own and the operator remembers nothing, so its death between two requests is covered.
+//! Each operator write is a separate event and the operator keeps no state, so crashes between two
+//! requests are covered.
 
 use std::collections::HashSet;
 
@@ -10,7 +12,8 @@ use crate::{
     Ca, CaState, CertFingerprint, Leaf, LoadedCerts, Node, NodeReport, Phase, Source, Step, decide,
 };
 
-/// A certificate is one letter here: a CA's own, or that of a leaf's issuer.
+/// Builds a model CA. Certificates are modeled as one letter: that of the CA, or of a leaf's
+/// issuer.
 fn ca(letter: &str) -> Ca {
     Ca {
         certificate: letter.into(),
@@ -37,9 +40,9 @@ struct Files {
 struct Pod {
     reports_hashes: bool,
     secret: String,
-    /// `None`: it is not scheduled.
+    /// The files mounted in the pod. `None` if the pod is not scheduled.
     volume: Option<Files>,
-    /// `None`: its process is down.
+    /// The files that the process has loaded. `None` if the process is down.
     memory: Option<Files>,
 }
 
@@ -50,7 +53,7 @@ struct World {
     pods: [Pod; 2],
 }
 
-/// A planted bug: whether the operator overlooks a node in a phase.
+/// An injected bug: returns whether the operator ignores a node in a given phase.
 type IgnoresNode = fn(&Phase, &NodeReport) -> bool;
 
 impl World {
@@ -74,7 +77,7 @@ impl World {
         }
     }
 
-    /// The operator's next write, if it has one.
+    /// Applies the operator's next write, if any.
     fn reconcile(&self, ignores_node: IgnoresNode) -> World {
         let mut next = self.clone();
         next.bundle = self.state.bundle();
@@ -85,7 +88,7 @@ impl World {
         let nodes: Vec<Node> = nodes
             .filter(|node| !ignores_node(&self.state.phase, &node.report))
             .collect();
-        // The second request comes while the first rotation is under way.
+        // The second rotation is requested while the first is in progress.
         let request = if self.state.request.is_none() {
             "B"
         } else {
@@ -99,7 +102,8 @@ impl World {
         next
     }
 
-    /// The first [`PROGRESS`] events are the normal course; the others are trouble.
+    /// Applies an event to a pod. The first [`PROGRESS`] events are normal progress, and the rest
+    /// are faults.
     fn apply_event(&self, pod: usize, event: usize) -> World {
         let mut next = self.clone();
         let pod = &mut next.pods[pod];
@@ -137,7 +141,7 @@ impl World {
 const PROGRESS: usize = 4;
 const EVENTS: usize = 6;
 
-/// All reachable states, or one in which somebody is not trusted.
+/// Returns all reachable states, or as an error a state in which some party is not trusted.
 fn explore(ignores_node: IgnoresNode) -> Result<HashSet<World>, String> {
     let mut open = vec![World {
         state: CaState {
@@ -169,7 +173,7 @@ fn explore(ignores_node: IgnoresNode) -> Result<HashSet<World>, String> {
 #[test]
 fn rotation_preserves_trust_and_always_completes() {
     for mut world in explore(|_, _| false).unwrap_or_else(|world| panic!("{world}")) {
-        // Two rotations are twelve writes.
+        // Two rotations take twelve writes.
         for _ in 0..14 {
             world = world.reconcile(|_, _| false);
             for n in 0..2 * PROGRESS {

@@ -1,7 +1,9 @@
-//! Decides the next step of a CA rotation from the stored state and what the nodes report. Pure.
+//! Pure logic that picks the next step of a CA rotation from the stored state and the nodes'
+//! reports.
 //!
-//! No step is ever forced by time. Waiting is always safe, because nodes do not check the expiry of a CA in their bundle, and leaves
-//! are renewed in every phase. A rotation that has begun is finished before the next begins.
+//! No step is forced by a timeout. Waiting is always safe, because nodes do not check the expiry of
+//! CAs in their bundle, and leaves are renewed in every phase. A rotation finishes before the next
+//! one begins.
 
 use std::fmt;
 
@@ -11,58 +13,59 @@ use crate::ca::Ca;
 use crate::loaded::{CertFingerprint, LoadedCerts};
 use crate::state::{CaState, Phase};
 
-/// Where the relay's CA is to come from.
+/// The configured source of the relay's CA.
 #[derive(Clone, Debug)]
 pub enum Source {
-    /// The operator generates it.
+    /// The operator generates the CA.
     Generated,
-    /// The user provides this one.
+    /// The user provides this CA.
     Imported(Ca),
-    /// What is declared cannot be followed, for this reason. The present CA is kept.
+    /// The configured source is unusable for this reason. The current CA is kept.
     Unusable(String),
 }
 
 /// The certificate that is stored for a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Leaf {
-    /// What the node reports once it has loaded it.
+    /// The fingerprint that the node reports once it has loaded the certificate.
     pub mark: CertFingerprint,
-    /// Whether [`CaState::signer`] signed it.
+    /// Whether [`CaState::signer`] signed the certificate.
     pub by_signer: bool,
 }
 
-/// What is known of a node's process.
+/// The result of asking a node which certificates it has loaded.
 #[derive(Clone, Debug)]
 pub enum NodeReport {
-    /// Its pod has no machine yet, so it will start with the files as they are then.
+    /// The pod is not scheduled yet, so it will start with whatever files are current then.
     Unscheduled,
-    /// It did not answer, for this reason. It may be running with old files, or start with them.
+    /// The node did not respond, for this reason. It may be running with old files, or start with
+    /// them.
     Silent(String),
-    /// It answered.
+    /// The node reported these certificates.
     Loaded(LoadedCerts),
 }
 
 /// A node that runs or may run later.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// Name of its pod.
+    /// The name of the node's pod.
     pub name: String,
-    /// `None`: no certificate is stored for it.
+    /// The certificate stored for the node, if any.
     pub leaf: Option<Leaf>,
-    /// What it reports.
+    /// The certificates that the node reports.
     pub report: NodeReport,
 }
 
-/// Why a node holds up a rotation.
+/// The reason why a node blocks a rotation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// The new CA has not signed a leaf for it yet.
+    /// The new CA has not signed a leaf for the node yet.
     NotIssued,
-    /// It still uses older files.
+    /// The node still uses older files.
     NotLoaded,
-    /// It did not answer, for this reason.
+    /// The node did not respond, for this reason.
     Silent(String),
-    /// It reports only expiry times, and both CAs have the same.
+    /// The node reports only expiry times, and both CAs expire at the same time.
     Ambiguous,
 }
 
@@ -79,10 +82,10 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// What to do next.
+/// The next action in a CA rotation.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing is to be done.
+    /// No action is needed.
     Rest,
     /// Generate a CA and store [`CaState::begin`].
     Generate,
@@ -94,8 +97,9 @@ pub enum Step {
     Wait(Vec<(String, Obstacle)>),
 }
 
-/// The next step. [`CaState::bundle`] must be published before `nodes` are listed; they count only during a rotation. Each new value of
-/// `request` asks for one rotation. `now` is in seconds since the Unix epoch.
+/// Returns the next rotation step. [`CaState::bundle`] must be published before `nodes` are listed.
+/// `nodes` matter only during a rotation. Each new value of `request` triggers one rotation. `now`
+/// is in seconds since the Unix epoch.
 pub fn decide(
     state: &CaState,
     source: &Source,
@@ -143,7 +147,7 @@ fn obstacle(state: &CaState, bundle: u64, node: &Node) -> Option<Obstacle> {
             return Some(Obstacle::Ambiguous);
         }
         (Phase::Distributing(next), None) => loaded.bundle.not_after == next.not_after,
-        // An older program cannot report that the previous CA is gone. No connection depends on that.
+        // Older versions cannot report that the previous CA is gone. No connection depends on that.
         (Phase::Retiring | Phase::Stable, None) => true,
     };
     (!acknowledged).then_some(Obstacle::NotLoaded)

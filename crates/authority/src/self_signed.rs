@@ -7,15 +7,16 @@ use rcgen::{
     CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_RSA_SHA256,
 };
 
-/// Ten years: clients that were told to trust it need a new copy whenever it changes.
+/// Ten years, because clients that trust the certificate need a new copy whenever it changes.
 const VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
-/// It is valid from a day before it is made, because the clocks of clients differ.
+/// Validity starts a day early to allow for clock skew on clients.
 const BACKDATED: Duration = Duration::from_secs(24 * 60 * 60);
-/// It is replaced this many seconds before it expires, earlier than any alert would fire.
+/// The certificate is replaced this many seconds before it expires, earlier than any alert would
+/// fire.
 const RENEW_BEFORE_SECONDS: i64 = 90 * 24 * 60 * 60;
 
-/// Makes an ECDSA and an RSA certificate for these DNS names, which are in lower case. Certificates
-/// and keys are concatenated in that order; an edge that knows only one pair uses the first.
+/// Generates an ECDSA and an RSA certificate for these lowercase DNS names. Certificates and keys
+/// are concatenated in that order. An edge that supports only one pair uses the first.
 pub fn generate(names: &[String], now: SystemTime) -> Result<CertificateAndKey, PkiError> {
     let mut params = CertificateParams::new(names)?;
     // A host name may be too long for a common name.
@@ -40,7 +41,8 @@ pub fn generate(names: &[String], now: SystemTime) -> Result<CertificateAndKey, 
     })
 }
 
-/// Whether a certificate has exactly these names and is far from its expiry. `now` is in seconds since the Unix epoch.
+/// Returns whether the certificate has exactly these names and is not due for renewal. `now` is in
+/// seconds since the Unix epoch.
 pub fn is_current(pem: &[u8], names: &[String], now: i64) -> bool {
     let found = keys::certificates(pem).unwrap_or_default();
     found

@@ -1,4 +1,5 @@
-//! The CAs of a relay and the phase of their rotation. All of it is in one Secret, so each step is one write.
+//! A relay's CAs and their rotation phase. They are stored in one Secret, so each step is a single
+//! write.
 
 use proto::pki::{CA_CERTIFICATE, CA_KEY, CertificateAndKey};
 
@@ -10,32 +11,32 @@ const PREVIOUS_CERTIFICATE: &str = "previous.crt";
 const RETIRING: &str = "retiring";
 const REQUEST: &str = "request";
 
-/// How far a rotation is.
+/// The phase of a CA rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Phase {
-    /// No rotation is under way.
+    /// No rotation is in progress.
     Stable,
-    /// This next CA is in the bundle and signs nothing yet.
+    /// The next CA is in the bundle but does not sign yet.
     Distributing(Ca),
-    /// The new CA signs. This certificate of the previous one is still in the bundle.
+    /// The new CA signs. Holds the previous CA's certificate, which is still in the bundle.
     Reissuing(String),
     /// The previous CA has left the bundle, but some nodes may still trust it.
     Retiring,
 }
 
-/// Everything that is stored of a relay's CAs.
+/// The persisted state of a relay's CAs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CaState {
     /// The CA that signs leaves.
     pub signer: Ca,
-    /// How far a rotation is.
+    /// The current rotation phase.
     pub phase: Phase,
-    /// The user's request for a rotation, as it was when the newest CA was taken up.
+    /// The value of the user's rotation request when the newest CA was adopted.
     pub request: Option<String>,
 }
 
 impl CaState {
-    /// Reads a Secret's data. `None`: it is damaged.
+    /// Parses a Secret's data. Returns `None` if it is corrupt.
     pub fn decode(entries: &SecretData) -> Option<CaState> {
         let ca = |certificate: &str, key: &str| {
             Ca::from_stored(entries.get(certificate)?, entries.get(key)?)
@@ -57,7 +58,7 @@ impl CaState {
         })
     }
 
-    /// Every entry that the Secret can have, with `None` for those to remove.
+    /// Returns every possible entry of the Secret, with `None` for those to remove.
     pub fn encode(&self) -> [(&'static str, Option<&str>); 7] {
         let (next, previous) = match &self.phase {
             Phase::Distributing(next) => (Some(next), None),
@@ -75,7 +76,8 @@ impl CaState {
         ]
     }
 
-    /// What nodes trust. The newer CA comes first, because the expiry of the first is all that older programs report.
+    /// Returns the CA bundle that nodes trust. The newer CA comes first, because older versions
+    /// report only the first certificate's expiry.
     pub fn bundle(&self) -> String {
         match &self.phase {
             Phase::Distributing(next) => format!("{}{}", next.certificate, self.signer.certificate),
@@ -83,7 +85,8 @@ impl CaState {
         }
     }
 
-    /// The signer's key, and all trusted certificates with the signer's first: enough to sign a leaf and connect with it.
+    /// Returns the signer's key and all trusted certificates, the signer's first. This is enough to
+    /// sign a leaf and connect with it.
     pub fn pair(&self) -> CertificateAndKey {
         let other = match &self.phase {
             Phase::Distributing(next) => next.certificate.as_str(),
@@ -96,7 +99,7 @@ impl CaState {
         }
     }
 
-    /// The first state of a rotation to `next`.
+    /// Returns the first state of a rotation to `next`.
     pub fn begin(&self, next: Ca, request: Option<&str>) -> CaState {
         CaState {
             signer: self.signer.clone(),
@@ -105,7 +108,7 @@ impl CaState {
         }
     }
 
-    /// The state after all nodes have acknowledged this one.
+    /// Returns the state that follows once all nodes have acknowledged this one.
     pub fn advance(&self) -> CaState {
         let (signer, phase) = match &self.phase {
             Phase::Distributing(next) => (next, Phase::Reissuing(self.signer.certificate.clone())),

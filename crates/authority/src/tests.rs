@@ -1,4 +1,4 @@
-//! Imports and rotations with real certificates, loaded by the TLS of the nodes.
+//! Tests CA imports and rotations with real certificates and the nodes' TLS loader.
 
 use std::fs;
 use std::time::{Duration, SystemTime};
@@ -14,7 +14,7 @@ use crate::*;
 const CLUSTER: &str = "postroad.mail";
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A CA of 90 days that was generated so many days ago.
+/// Returns a 90-day CA that was generated `age` days ago.
 fn generated(age: u32) -> Ca {
     Ca::generate(CLUSTER, SystemTime::now() - DAY * age, DAY * 90).unwrap()
 }
@@ -45,7 +45,7 @@ fn import(certificate: &str, key: &str) -> Result<Ca, String> {
     )
 }
 
-/// A root and its intermediate.
+/// Returns a root CA and its intermediate.
 fn root_and_intermediate() -> [CertificateAndKey; 2] {
     let [(root, root_key), (below, key)] = ["Root", "Mail"].map(|name| {
         let mut params = CertificateParams::default();
@@ -70,7 +70,8 @@ fn root_and_intermediate() -> [CertificateAndKey; 2] {
     ]
 }
 
-/// A node that has loaded these files, while `stored` is in its Secret. `older`: it reports no hashes.
+/// Returns a node that has loaded these files while its Secret holds `stored`. With `older`, the
+/// node reports no hashes.
 fn node(bundle: &str, leaf: &CertificateAndKey, stored: &CertificateAndKey, older: bool) -> Node {
     let dir = tempfile::tempdir().unwrap();
     for (name, text) in [
@@ -98,7 +99,7 @@ fn node(bundle: &str, leaf: &CertificateAndKey, stored: &CertificateAndKey, olde
     }
 }
 
-/// Decides from the state as the next operator would read it.
+/// Round-trips the state through its stored form, then decides the next step.
 fn step(state: &CaState, node: Node) -> Step {
     let written = state
         .encode()

@@ -80,7 +80,8 @@ fn coverage(message: &Message<'_>, signature: &Inspection) -> Vec<Finding> {
     DKIM.summarize(problems, &passed)
 }
 
-/// Without the DNS, the organizational domain is unknown. Siblings therefore get only a note.
+/// Checks DKIM alignment with From. The organizational domain is unknown without DNS, so sibling
+/// domains get only a note.
 pub(crate) fn alignment(message: &Message<'_>, signatures: &[Inspection]) -> Option<Finding> {
     let domains = mail::author::domains(message.value("From")?.as_bytes());
     let author = domains.first()?.as_deref()?;

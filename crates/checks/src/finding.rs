@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 /// Maximum number of problems reported per check. Thousands of parts can share one mistake.
 const PROBLEMS_MAX: usize = 20;
-/// Characters quoted from a message: enough to recognize a value.
+/// Maximum characters quoted from a message; enough to recognize a value.
 const QUOTED_CHARS_MAX: usize = 80;
 
 /// How serious a finding is, in ascending order.
@@ -12,7 +12,7 @@ const QUOTED_CHARS_MAX: usize = 80;
 pub enum Level {
     /// Nothing needs to be done.
     Pass,
-    /// It matters only for some kinds of mail, or cannot be decided from the message.
+    /// Relevant only for some kinds of mail, or not decidable from the message alone.
     Note,
     /// Some receivers or mail clients will treat the message worse.
     Warning,
@@ -25,7 +25,7 @@ pub enum Level {
 pub struct Finding {
     /// The name of the check, such as `Message-ID`.
     pub check: &'static str,
-    /// How serious it is.
+    /// The severity of the finding.
     pub level: Level,
     /// What was found, on one line. Control and direction characters are escaped.
     pub text: String,
@@ -63,7 +63,7 @@ impl Check {
         }
     }
 
-    /// The most serious problems, or a pass with the text `passed` if there are none.
+    /// Returns the most serious problems, or a pass with the text `passed` if there are none.
     pub(crate) fn summarize(self, mut problems: Vec<Finding>, passed: &str) -> Vec<Finding> {
         if problems.is_empty() {
             return vec![self.pass(passed)];

@@ -132,7 +132,7 @@ pub(crate) fn message_id(message: &Message<'_>) -> Finding {
     }
 }
 
-/// The right side of `<left@right>`, which a comment may follow.
+/// Returns the right side of `<left@right>`. A comment may follow the ID.
 fn id_domain(value: &str) -> Option<&str> {
     let (id, rest) = value.strip_prefix('<')?.split_once('>')?;
     let (left, right) = id.split_once('@')?;

@@ -33,7 +33,7 @@ pub(crate) fn normalize(saved: &[u8]) -> Vec<u8> {
 }
 
 pub(crate) struct Message<'a> {
-    /// Without the empty line.
+    /// The header block, without the blank line.
     pub(crate) header: &'a [u8],
     pub(crate) body: &'a [u8],
     /// Includes lines of the header that are not valid fields.

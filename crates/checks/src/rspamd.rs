@@ -5,7 +5,7 @@ use crate::message::Message;
 
 const RSPAMD: Check = Check("rspamd");
 
-/// Symbols that are named: the few with the highest scores explain a verdict.
+/// Maximum symbols listed. The few with the highest scores explain a verdict.
 const SYMBOLS_MAX: usize = 5;
 
 /// Returns `None` if the message has no such fields.

@@ -1,4 +1,5 @@
-//! One attempt in the queue's words: a hand-out to a transaction, an outcome to a result per recipient.
+//! Converts between queue and SMTP types for one attempt: a handout to a transaction, and an
+//! outcome to per-recipient results.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -18,32 +19,33 @@ use crate::route::{Hop, NoRoute};
 use crate::signature::Signature;
 use crate::tls;
 
-/// Octets of reply text that travel to the queue (log.proto).
+/// Maximum bytes of reply text sent to the queue (`log.proto`).
 pub(crate) const TEXT_BYTES_MAX: usize = 512;
 
-/// One leased item, on its way.
+/// A leased queue item being delivered.
 #[derive(Debug)]
 pub(crate) struct DeliveryItem {
     pub(crate) item: ItemId,
     pub(crate) shard: u32,
-    /// Its recipients are those that are still to be told of.
+    /// The lease handout. Lists only the recipients that are still pending.
     pub(crate) handout: Box<v1::Handout>,
-    /// Results of this attempt that stand: of recipients that an earlier host refused, when others went on to the next, or
-    /// that an earlier transaction with this host was for.
+    /// Final results so far in this attempt: from an earlier host's rejections, or from earlier
+    /// transactions with this host.
     pub(crate) final_results: Vec<v1::RecipientResult>,
-    /// The addresses of those that `final_results` is about, by their number.
+    /// The recipients that `final_results` refers to.
     pub(crate) final_recipients: Vec<v1::HandoutRecipient>,
-    /// Recipients that are redirected to the same address as the only open one. They get its result, and no RCPT of their own.
+    /// Recipients that are redirected to the same address as the only open one. They get its
+    /// result, and no RCPT of their own.
     pub(crate) merged: Vec<u32>,
     /// Set if this attempt goes to `delivery.redirectTo`.
     pub(crate) redirect: Option<Redirect>,
     /// For noticing a recipient that is suppressed while the item waits on this node.
     pub(crate) unlisted: suppression::ScreenedKeys,
-    /// Connections that were lost under it.
+    /// Number of connections lost while delivering this item.
     pub(crate) lost_connections: u32,
-    /// The name of the smart host that refused its null sender in this attempt.
+    /// The smart host that rejected the item's null sender in this attempt.
     pub(crate) null_sender_refused_by: Option<String>,
-    /// Of its message, shared with the other items of it.
+    /// The message's DKIM signature, shared with its other items.
     pub(crate) signature: Arc<Signature>,
 }
 
@@ -56,7 +58,7 @@ impl DeliveryItem {
             .map_or("", |message| &message.destination)
     }
 
-    /// The domain to which it goes: its destination, unless its recipients were redirected.
+    /// Returns the domain to deliver to: the destination, unless the recipients were redirected.
     pub(crate) fn recipient_domain(&self) -> Cow<'_, str> {
         let destination = self.destination();
         let first = self.handout.recipients.first();
@@ -71,13 +73,13 @@ impl DeliveryItem {
         }
     }
 
-    /// Whose mail it is.
+    /// Returns the tenant that owns the message.
     pub(crate) fn tenant(&self) -> &str {
         let message = self.handout.message.as_ref();
         message.map_or("", |message| &message.tenant)
     }
 
-    /// The class of its mail.
+    /// Returns the message's traffic class.
     pub(crate) fn class(&self) -> &str {
         let message = self.handout.message.as_ref();
         message.map_or("", |message| &message.class)
@@ -90,7 +92,8 @@ impl DeliveryItem {
         found.map_or("", |one| &one.address)
     }
 
-    /// The result of the first recipient that is still open. Those that were taken out say nothing about the host.
+    /// Returns the result of the first pending recipient. Results of excluded recipients say
+    /// nothing about the host.
     pub(crate) fn first_open<'a>(
         &self,
         results: &'a [v1::RecipientResult],
@@ -99,20 +102,20 @@ impl DeliveryItem {
         results.iter().find(|result| result.recipient == first)
     }
 
-    /// When its message came, ms since 1970.
+    /// Returns the message's arrival time in Unix milliseconds.
     pub(crate) fn arrived_ms(&self) -> u64 {
         let message = self.handout.message.as_ref();
         message.map_or(0, |message| message.arrived_ms)
     }
 
-    /// The open recipients that the next transaction with this host is for.
+    /// Returns the pending recipients for the next transaction with this host.
     pub(crate) fn batch(&self, hop: &Hop) -> &[v1::HandoutRecipient] {
         let open = &self.handout.recipients;
         let max = hop.recipients_per_message.filter(|max| *max > 0);
         &open[..max.map_or(open.len(), |max| open.len().min(max as usize))]
     }
 
-    /// What to say to the next hop; the text says what is wrong with the hand-out.
+    /// Builds the next SMTP transaction. The error describes an invalid handout.
     pub(crate) fn transaction(&self, hop: &Hop) -> Result<Transaction, String> {
         let message = self
             .handout
@@ -150,7 +153,7 @@ impl DeliveryItem {
         })
     }
 
-    /// The same result for every recipient that has none yet.
+    /// Returns all results, using `result` for every pending recipient.
     pub(crate) fn results_for_all(&self, result: &v1::RecipientResult) -> Vec<v1::RecipientResult> {
         self.build_results(|_| result.clone())
     }
@@ -181,7 +184,8 @@ impl DeliveryItem {
         })
     }
 
-    /// What stands already, and for each other recipient what `result` gives by its place; in the order of recipients.
+    /// Returns the final results plus `result(index)` for each pending recipient, in recipient
+    /// order.
     fn build_results(
         &self,
         result: impl Fn(usize) -> v1::RecipientResult,
@@ -206,7 +210,8 @@ impl DeliveryItem {
         results
     }
 
-    /// Those that the next host may take remain; the results of the others stand.
+    /// Keeps the recipients that the next host might accept pending, and finalizes the other
+    /// results.
     pub(crate) fn retain_for_next_host(&mut self, results: &[v1::RecipientResult]) {
         // A recipient that was left out of this attempt has no host, and keeps its result.
         let left_out = self
@@ -220,13 +225,13 @@ impl DeliveryItem {
         let open = open.map(|result| result.recipient);
         let open = open.filter(|one| !left_out.contains(one) && !self.merged.contains(one));
         let open: HashSet<u32> = open.collect();
-        // Those of earlier transactions are open again.
+        // Reopen the recipients of earlier transactions.
         self.handout.recipients.append(&mut self.final_recipients);
         self.handout.recipients.sort_by_key(|one| one.recipient);
         self.retain_pending(&open, results);
     }
 
-    /// These recipients remain; the results of the others stand.
+    /// Keeps the `open` recipients pending and finalizes the other results.
     pub(crate) fn retain_pending(&mut self, open: &HashSet<u32>, results: &[v1::RecipientResult]) {
         let recipients = std::mem::take(&mut self.handout.recipients);
         let (open_still, decided): (Vec<_>, Vec<_>) = recipients
@@ -239,12 +244,12 @@ impl DeliveryItem {
         self.final_results = decided.cloned().collect();
     }
 
-    /// An earlier transaction of this attempt delivered it to some of its recipients.
+    /// Returns whether an earlier transaction in this attempt delivered to some recipients.
     pub(crate) fn is_delivered_in_part(&self) -> bool {
         lease::any_delivered(&self.final_results)
     }
 
-    /// Its results for the queue, under this grant.
+    /// Builds the settle request for these results under the given lease token and session.
     pub(crate) fn settle_request(
         &self,
         token: u64,
@@ -263,7 +268,7 @@ impl DeliveryItem {
     }
 }
 
-/// Where and how long: what all results of one attempt share.
+/// Host, timing and TLS details shared by all results of one attempt.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AttemptInfo {
     pub(crate) host: String,
@@ -277,9 +282,9 @@ pub(crate) struct AttemptInfo {
     pub(crate) no_tls: String,
     /// See `Connection::plaintext_reason`.
     pub(crate) in_clear: &'static str,
-    /// Of the keys that signed.
+    /// Selectors of the DKIM keys that signed the message.
     pub(crate) selectors: Vec<String>,
-    /// The host offered DSN: it was told what the sender wants to hear.
+    /// Whether the host supports DSN, and so received the sender's notification options.
     pub(crate) dsn: bool,
 }
 
@@ -308,7 +313,7 @@ impl AttemptInfo {
         }
     }
 
-    /// A deferral of our own making.
+    /// Builds a locally generated deferral.
     pub(crate) fn deferred(&self, enhanced: &str, text: &str) -> v1::RecipientResult {
         let mut result = self.base();
         result.set_verdict(v1::Verdict::Deferred);
@@ -317,13 +322,14 @@ impl AttemptInfo {
         result
     }
 
-    /// For a recipient whose transaction has not begun. RFC 3463 X.5.3: too many recipients.
+    /// Builds the result for a recipient whose transaction never started. RFC 3463 X.5.3: too many
+    /// recipients.
     fn not_offered(&self) -> v1::RecipientResult {
         let text = "the attempt ended before this recipient's turn (limits.recipientsPerMessage)";
         self.deferred("4.5.3", text)
     }
 
-    /// What stands in the journal while the reply to the final dot is waited for.
+    /// Builds the result that is journaled while the reply to the final dot is pending.
     pub(crate) fn if_lost(&self) -> v1::RecipientResult {
         // RFC 3463 X.4.2: bad connection.
         let text = "this node ended after the final dot and before the reply: the message may have been delivered";
@@ -349,8 +355,8 @@ impl AttemptInfo {
         self.attribute_to_tls_failure(outcome.scope, result)
     }
 
-    /// After a handshake that failed, a host may refuse what is said in clear: then the handshake is the reason, and another
-    /// host of the domain may do better.
+    /// Attributes a rejection of plaintext to the earlier TLS handshake failure, and defers.
+    /// Another host of the domain may succeed.
     fn attribute_to_tls_failure(
         &self,
         about: FailureScope,
@@ -367,7 +373,8 @@ impl AttemptInfo {
         self.deferred(&report::TLS_FAILED.to_string(), &text)
     }
 
-    /// No SMTP session came about with this host: it greeted with a refusal, or was lost before a transaction.
+    /// Builds the result for a session that ended before a transaction: the greeting was a
+    /// rejection, or the connection was lost.
     pub(crate) fn session_failure(&self, failure: &Failure) -> v1::RecipientResult {
         let mut result = self.base();
         result.set_verdict(verdict(failure.verdict));
@@ -378,7 +385,7 @@ impl AttemptInfo {
     }
 }
 
-/// Why no session came about, for people: what the host said, or what happened.
+/// Describes why no session was established: the host's reply or the error.
 pub(crate) fn cause(result: &v1::RecipientResult) -> String {
     match result.code {
         0 => result.text.clone(),
@@ -389,7 +396,7 @@ pub(crate) fn cause(result: &v1::RecipientResult) -> String {
     }
 }
 
-/// The result when there is nowhere to go.
+/// Builds the result for a destination without a route.
 pub(crate) fn unroutable(no: &NoRoute) -> v1::RecipientResult {
     let mut result = v1::RecipientResult {
         never_reached: true,
@@ -405,8 +412,8 @@ pub(crate) fn unroutable(no: &NoRoute) -> v1::RecipientResult {
     result
 }
 
-/// The connection was lost before anything of the message could have been taken: another host, or the same one over a
-/// new connection, may try at once (RFC 5321 section 5.1).
+/// Returns whether the connection was lost before the message could have been accepted, so that it
+/// may be retried immediately on another connection or host (RFC 5321 section 5.1).
 pub(crate) fn is_retryable_connection_loss(outcome: &Outcome) -> bool {
     outcome.recipients.iter().all(|recipient| {
         let of_session = recipient.reply.is_some() && recipient.scope == FailureScope::Session;
@@ -416,8 +423,8 @@ pub(crate) fn is_retryable_connection_loss(outcome: &Outcome) -> bool {
     })
 }
 
-/// The host wants a login in the middle of a session that had one: a token has ended, or the password was changed. Over a new connection it
-/// gets one.
+/// Returns whether the host demands authentication in an already authenticated session, after token
+/// expiry or a password change. A new connection authenticates again.
 pub(crate) fn needs_reauthentication(outcome: &Outcome) -> bool {
     outcome.recipients.iter().all(|recipient| {
         let code = recipient.reply.as_ref().map(|reply| reply.code);
@@ -427,8 +434,9 @@ pub(crate) fn needs_reauthentication(outcome: &Outcome) -> bool {
     })
 }
 
-/// The sender was refused for good over a connection that had brought a message. Some hosts take one over each, and say so with the
-/// same codes ("503 nested MAIL command"): over a new connection it is heard what the refusal is about.
+/// Returns whether MAIL was permanently rejected. On a reused connection this may only mean that
+/// the host allows one message per connection ("503 nested MAIL command"), which a new connection
+/// will reveal.
 pub(crate) fn may_need_new_connection(outcome: &Outcome) -> bool {
     outcome.recipients.iter().all(|recipient| {
         recipient.stage == Stage::Mail
@@ -437,21 +445,23 @@ pub(crate) fn may_need_new_connection(outcome: &Outcome) -> bool {
     })
 }
 
-/// The host took the message for somebody.
+/// Returns whether the host accepted the message for any recipient.
 pub(crate) fn any_accepted(outcome: &Outcome) -> bool {
     let mut all = outcome.recipients.iter();
     all.any(|recipient| recipient.verdict == Verdict::Delivered)
 }
 
-/// A host said itself that it takes none of those that are left now: that holds for each of its addresses.
+/// Returns whether the host itself deferred any recipient. That applies to all of the host's
+/// addresses.
 pub(crate) fn host_deferred(results: &[v1::RecipientResult]) -> bool {
     let told = |result: &v1::RecipientResult| result.code > 0;
     let later = |result: &v1::RecipientResult| result.verdict() == v1::Verdict::Deferred;
     results.iter().any(|result| told(result) && later(result))
 }
 
-/// What stands of two hosts' results of the same recipients: the later one, unless it is only that the host was not asked
-/// while the one before said "not now". `None`: the later one said nothing.
+/// Merges two hosts' results for the same recipients. The later result wins, unless it is a local
+/// rejection and the earlier one is a deferral. `now` is `None` if the later host produced no
+/// results.
 pub(crate) fn merge(
     before: Vec<v1::RecipientResult>,
     now: Option<Vec<v1::RecipientResult>>,
@@ -464,7 +474,8 @@ pub(crate) fn merge(
     before.into_iter().zip(now).map(one).collect()
 }
 
-/// What was refused for good is not believed yet.
+/// Returns the outcome with all results turned into deferrals, for a permanent rejection that is
+/// not yet trusted.
 pub(crate) fn as_deferred(outcome: &Outcome) -> Outcome {
     let mut outcome = outcome.clone();
     for recipient in &mut outcome.recipients {
@@ -474,7 +485,7 @@ pub(crate) fn as_deferred(outcome: &Outcome) -> Outcome {
     outcome
 }
 
-/// The same of a result of our own.
+/// Turns a locally generated result into a deferral.
 pub(crate) fn make_deferred(result: &mut v1::RecipientResult) {
     result.set_verdict(v1::Verdict::Deferred);
     if result.enhanced.starts_with('5') {
@@ -482,7 +493,8 @@ pub(crate) fn make_deferred(result: &mut v1::RecipientResult) {
     }
 }
 
-/// A host that was not reached, or not tried, may offer what the others lack: the mail waits for it.
+/// Turns local rejections into deferrals, because an unreachable or untried host may support what
+/// the others lack.
 pub(crate) fn defer_local_rejections(results: &mut [v1::RecipientResult]) {
     for result in results
         .iter_mut()
@@ -501,8 +513,8 @@ fn verdict(verdict: Verdict) -> v1::Verdict {
     }
 }
 
-/// The text of a reply with the enhanced code that stood before it: a report quotes the next hop as it spoke (RFC 3464
-/// 2.3.6). Without a code of its own, or without a reply, the text alone.
+/// Prefixes a reply's text with its enhanced status code, if any, so that a DSN quotes the next hop
+/// verbatim (RFC 3464 2.3.6).
 pub(crate) fn with_enhanced_code(reply: Option<&Reply>, text: &str) -> String {
     match reply.and_then(|reply| reply.enhanced) {
         Some(enhanced) => format!("{enhanced} {text}"),

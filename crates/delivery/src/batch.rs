@@ -11,8 +11,8 @@ use smtp::client::{
     FailureScope, NextHop, Outcome, RecipientOutcome, Stage, Verdict, reason_from_reply,
 };
 
-/// The refusal that further transactions would get too: the host closes the connection, or it
-/// refuses this relay.
+/// Returns a rejection that would also apply to further transactions: the host is closing the
+/// connection, or rejects this relay.
 pub(crate) fn session_wide_rejection(outcome: &Outcome) -> Option<&RecipientOutcome> {
     let all = &outcome.recipients;
     let closes = |one: &&RecipientOutcome| one.reply.as_ref().is_some_and(|it| it.code == 421);
@@ -22,20 +22,22 @@ pub(crate) fn session_wide_rejection(outcome: &Outcome) -> Option<&RecipientOutc
         .or(all.first().filter(|_| refuses_relay))
 }
 
-/// The numbers of the `open` recipients that need a further transaction. They are always fewer than
-/// `open`, so the transactions end.
+/// Returns the numbers of the `open` recipients that need another transaction. The set is always
+/// smaller than `open`, which guarantees termination.
 pub(crate) fn remaining_recipients(
     outcome: &Outcome,
     open: &[v1::HandoutRecipient],
 ) -> HashSet<u32> {
     let all = &outcome.recipients;
     let is_lost = |one: &RecipientOutcome| one.verdict == Verdict::Deferred && one.reply.is_none();
-    // An item in doubt must be settled: while it waits for a connection it could be handed back.
+    // A possibly delivered item must be settled, because it could be released while waiting for a
+    // connection.
     let ends_attempt = |one: &RecipientOutcome| one.ambiguous || is_lost(one);
     if all.is_empty() || all.iter().any(ends_attempt) || session_wide_rejection(outcome).is_some() {
         return HashSet::new();
     }
-    // If the host took nobody, a shorter list would not help (RFC 5321 section 4.5.3.1.10).
+    // If the host accepted no recipient, a shorter list would not help (RFC 5321 section
+    // 4.5.3.1.10).
     let took_some = all.iter().any(|one| one.verdict == Verdict::Delivered);
     let is_left = |n: &usize| {
         all.get(*n)
@@ -45,8 +47,8 @@ pub(crate) fn remaining_recipients(
     left.map(|n| open[n].recipient).collect()
 }
 
-/// The recipient was one too many for its transaction. A full mailbox (RFC 3463 X.2.2) or a full
-/// disk (X.3.1) has the same reply codes, and would be full in the next transaction too.
+/// Returns whether a recipient was deferred for exceeding the per-transaction limit. A full mailbox
+/// (RFC 3463 X.2.2) or disk (X.3.1) uses the same reply codes, but would fail again.
 fn is_too_many_recipients(outcome: &RecipientOutcome) -> bool {
     let says_so = |reply: &Reply| {
         let has_code =

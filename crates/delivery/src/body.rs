@@ -1,4 +1,5 @@
-//! A message's body on its way to the next hop: in bounded pieces, in the form that is sent, and checked before its end.
+//! Streams a message body to the next hop in bounded chunks, converting it if needed and verifying
+//! it before the end.
 
 use std::time::Instant;
 
@@ -11,12 +12,12 @@ use crate::attempt::DeliveryItem;
 use crate::clock::now;
 use crate::form::{ConversionStats, MessageForm};
 
-/// A range of a large body: what one Fetch gives at most.
+/// Chunk size for large bodies: the maximum that one Fetch returns.
 const FETCH_BYTES: u32 = 1024 * 1024;
 
-/// The body, from the hand-out or fetched piece by piece.
+/// Reads a message body from the handout, or from the queue in chunks.
 pub(crate) struct Body {
-    /// `None`: the hand-out does not say what the body must be.
+    /// `None` if the handout has no body digest.
     check: Option<BodyVerifier>,
     form: MessageForm,
     transform: Transform,
@@ -25,7 +26,7 @@ pub(crate) struct Body {
     started: Instant,
 }
 
-/// What happens to each piece.
+/// The transformation applied to each chunk.
 enum Transform {
     Whole,
     Rewrite(Option<Box<Rewriter>>),
@@ -53,7 +54,7 @@ impl Body {
         }
     }
 
-    /// The next piece as it is sent, and whether it is the last one.
+    /// Returns the next chunk to send, and whether it is the last.
     pub(crate) async fn next(
         &mut self,
         queue: &QueueClient,
@@ -93,12 +94,12 @@ impl Body {
         Ok((sent, last))
     }
 
-    /// How it was written, with what is known of it when all is read.
+    /// Returns the output form. Its size and 8-bit flag are complete once the whole body is read.
     pub(crate) fn form(self) -> MessageForm {
         self.form
     }
 
-    /// Everything read so far is the message that the edge took.
+    /// Verifies that the data read matches the size and digest accepted by the edge node.
     pub(crate) fn check(&self, work: &DeliveryItem) -> Result<(), String> {
         let holds = self.check.as_ref().is_some_and(BodyVerifier::is_valid);
         if holds && self.offset == self.size {

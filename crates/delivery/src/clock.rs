@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-/// The monotonic clock, the one that tests can turn.
+/// Returns the current monotonic time from tokio's clock, which tests can advance.
 pub(crate) fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }

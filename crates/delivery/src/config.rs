@@ -10,46 +10,48 @@ use crate::http::Proxies;
 use lease::FENCE_TIMEOUT;
 use lease::KEEPALIVE_INTERVAL;
 
-/// What a delivery node is told at its start.
+/// Startup config of a delivery node.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The node's name, for the queue and for people.
+    /// The node's name, shown to the queue and to operators.
     pub name: String,
-    /// What it calls itself in EHLO, as far as the process knows it: the catalog may have another name. MX records that name it
-    /// are loops.
+    /// The process's EHLO name, which the catalog may override. MX records with this name are
+    /// loops.
     pub hostname: ProcessName,
-    /// Where the journal is. One process uses it.
+    /// The journal directory, exclusive to one process.
     pub data_dir: PathBuf,
     /// Addresses that this relay listens on; hosts with one of them are loops.
     pub own_addresses: Vec<IpAddr>,
-    /// What other nodes of this relay are called, beside what the catalog says; MX hosts with such a name are loops.
+    /// Names of this relay's other nodes, in addition to those in the catalog. MX hosts with these
+    /// names are loops.
     pub own_names: Vec<String>,
-    /// Where this very process accepts mail.
+    /// Addresses on which this process accepts mail.
     pub own_listen: Vec<SocketAddr>,
-    /// Port of hosts found by MX, an address or an address literal: 25, but for tests.
+    /// Port for hosts found by MX, address record or address literal. 25 except in tests.
     pub smtp_port: u16,
-    /// Port of the hosts that serve MTA-STS policies: 443, but for tests.
+    /// Port for fetching MTA-STS policies. 443 except in tests.
     pub policy_port: u16,
-    /// Next hops are reached over IPv4 only, whatever is declared.
+    /// Connect to next hops over IPv4 only, regardless of the catalog.
     pub ipv4_only: bool,
-    /// Smart hosts without a login may have any certificate where the catalog requires TLS of them.
+    /// Accept any certificate from smart hosts that require TLS but no login.
     pub smart_host_any_certificate: bool,
-    /// CAs beside the well-known ones, in PEM, whose certificates a next hop may have where TLS is required.
+    /// PEM file of additional CAs to trust for next hops that require TLS.
     pub tls_ca: Option<PathBuf>,
     /// The file with the token that the pool's smart hosts use for workload identity federation.
     pub federated_token_file: Option<PathBuf>,
     /// The proxies for token requests, MTA-STS policies and webhooks.
     pub proxies: Proxies,
-    /// How long a connection without work stays open for the next message.
+    /// How long an idle connection stays open for the next message.
     pub idle: Duration,
-    /// How often each lease session is kept alive.
+    /// Keepalive interval for lease sessions.
     pub keepalive_interval: Duration,
-    /// Without an answer of a shard's leader for this long, nothing more is begun or finished under its lease session.
-    /// Shorter only in tests; never longer, for the queue gives the items away after 30 s.
+    /// Stop sending under a lease session after this long without a response from the shard's
+    /// leader. Tests may shorten it. It must never be longer, because the queue reassigns the items
+    /// after 30 s.
     pub fence_after: Duration,
-    /// How much of people's addresses the log shows; `None`: as the RelayCluster says.
+    /// How much of email addresses to log. `None` uses the RelayCluster's setting.
     pub log_addresses: Option<mail::AddressDetail>,
-    /// Overrides the catalog's limits and timeouts; `None` but for tests.
+    /// Overrides the catalog's limits and timeouts. `None` except in tests.
     pub settings: Option<DeliverySettings>,
     /// The test domain of `postroad dev`. Its keys sign for every author without keys, and only
     /// mail to it gets a signed return path, so that other mail keeps its envelope sender.
@@ -57,7 +59,8 @@ pub struct Config {
     pub test_domain: Option<&'static str>,
 }
 
-/// A connection without work is closed after this: servers close them after minutes, and a burst's messages come sooner.
+/// Default idle timeout for connections. Servers close them after minutes, and messages in a burst
+/// arrive sooner.
 pub const IDLE_DEFAULT: Duration = Duration::from_secs(10);
 
 /// Port of the SMTP relay service (RFC 5321 section 4.5.4.2).
@@ -67,7 +70,7 @@ pub const SMTP_PORT: u16 = 25;
 pub const POLICY_PORT: u16 = 443;
 
 impl Config {
-    /// With the defaults of a relay on the internet.
+    /// Creates a config with the defaults for an internet-facing relay.
     pub fn new(
         name: impl Into<String>,
         hostname: ProcessName,
@@ -95,8 +98,8 @@ impl Config {
             test_domain: None,
         }
     }
-    /// A smart host of the catalog, as mail goes there. A password is shown only to a host that has proved who it is, whatever is
-    /// declared.
+    /// Returns a smart host with its effective TLS policy. A password is only ever sent to a
+    /// verified host, regardless of the declared policy.
     pub(crate) fn smart_host(&self, mut host: SmartHost) -> SmartHost {
         let tls = &mut host.target.tls;
         match (*tls, &host.login) {
@@ -117,7 +120,7 @@ mod tests {
 
     use super::*;
 
-    /// Its file says `Required`, for programs that know no `Encrypted`.
+    /// The pool's file says `Required`, for versions that do not support `Encrypted`.
     #[test]
     fn a_smart_host_with_any_certificate_is_never_reached_in_clear() {
         let mut config = Config::new("n", ProcessName::default(), "d");

@@ -1,4 +1,5 @@
-//! What this node was told at its start, and what is declared since: settings, names and routes.
+//! The node's effective settings, names and routes, from its startup config and the current
+//! catalog.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use crate::config::Config;
 use crate::hello;
 use crate::resolve::{OwnIdentity, RouteKey};
 
-/// See the module.
+/// The startup config combined with the current catalog.
 pub(crate) struct LiveConfig {
     pub(crate) config: Config,
     pub(crate) catalog: watch::Receiver<Option<Arc<Catalog>>>,
@@ -40,7 +41,7 @@ impl LiveConfig {
             .unwrap_or_default()
     }
 
-    /// Where mail of ours would come back: as this node was told, and as is declared.
+    /// Returns this relay's own names and addresses, for loop detection.
     pub(crate) fn own_identity(&self) -> OwnIdentity {
         let config = &self.config;
         let catalog = self.catalog.borrow();
@@ -63,12 +64,12 @@ impl LiveConfig {
         }
     }
 
-    /// What it says in EHLO.
+    /// Returns the EHLO name.
     pub(crate) fn ehlo_host(&self) -> mail::Host {
         hello::host(&self.config.hostname, self.catalog.borrow().as_deref())
     }
 
-    /// Some mail goes another way because of who sent it.
+    /// Returns whether any route depends on the sender.
     pub(crate) fn routes_by_sender(&self) -> bool {
         let catalog = self.catalog.borrow();
         catalog.as_ref().is_some_and(|all| all.routes_by_sender())
@@ -87,14 +88,15 @@ impl LiveConfig {
         Some(RouteKey::Fixed(vec![inbox]))
     }
 
-    /// Tokens may be asked for on this machine and in private networks.
+    /// Returns whether OAuth token endpoints may be on loopback or private networks.
     pub(crate) fn private_token_endpoints(&self) -> bool {
         let catalog = self.catalog.borrow();
         let catalog = catalog.as_ref();
         catalog.is_some_and(|all| all.private_token_endpoints())
     }
 
-    /// Where mail of a tenant for a destination goes that came at this time; `domain`: whose it is, if anybody's.
+    /// Returns the route for a tenant's message, given its destination and arrival time. `domain`
+    /// is the domain it was sent as, if any.
     pub(crate) fn route_for(
         &self,
         destination: &str,
@@ -106,7 +108,7 @@ impl LiveConfig {
         self.route_in_catalog(catalog.as_deref(), destination, arrived_ms, tenant, domain)
     }
 
-    /// The same by this catalog.
+    /// Like `route_for`, but uses the given catalog.
     pub(crate) fn route_in_catalog(
         &self,
         catalog: Option<&Catalog>,

@@ -1,4 +1,5 @@
-//! The driver of one SMTP session: one socket, one `smtp::client::Session`. It knows no mail: questions go to its owner.
+//! Drives one `smtp::client::Session` over one socket. Knows nothing about messages; the session's
+//! questions go to the caller.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -27,31 +28,34 @@ use crate::login::Login;
 use crate::route::Hop;
 use crate::tls::{ClientCertificate, NextHopTls, TlsConnection};
 
-/// Replies are short; one read takes a pipeline's worth.
+/// Read buffer size. Enough for a full pipeline of replies.
 const READ_BYTES: usize = 4 * 1024;
-/// Output is gathered up to here, so that a small message and its final dot leave in one write.
+/// Output is buffered up to this size, so that a small message and its final dot go out in one
+/// write.
 const WRITE_BUFFER_BYTES: usize = 32 * 1024;
-/// Octets of a write that a trace shows.
+/// Maximum bytes of each write shown in trace logs.
 const TRACE_BYTES_MAX: usize = 200;
-/// How long a broken connection is listened to: what was said before the break is in the socket already.
+/// How long to keep reading after a failed write. Any earlier reply is already in the socket
+/// buffer.
 const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long what waits may go over a connection that is in clear because TLS failed: twice as long as a handshake that hangs.
+/// Maximum lifetime of a plaintext fallback connection after TLS failed. Twice the handshake
+/// timeout.
 const PLAINTEXT_FALLBACK_MAX: Duration = Duration::from_secs(60);
 
-/// What the session wants of its owner.
+/// An event from the SMTP session that the caller must handle.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// Answer this, now or later.
+    /// The session needs an answer, now or later.
     Ask(Question),
-    /// A transaction has its outcome.
+    /// A transaction completed.
     Done(Outcome),
     /// The session ended without a transaction.
     Broken(Failure),
     /// Call [`Connection::start_tls`].
     StartTls,
-    /// The owner's `interrupt` came.
+    /// The caller's `interrupt` future completed.
     Interrupted,
-    /// It is over: drop it.
+    /// The connection is closed and should be dropped.
     Closed,
 }
 
@@ -63,27 +67,27 @@ pub(crate) struct Connection {
     write_buffer: BytesMut,
     write_timeout: Duration,
     opened: Instant,
-    /// The other end.
+    /// The remote host.
     pub(crate) hop: Hop,
     /// How long the TCP connection took.
     pub(crate) connect_ms: u32,
-    /// Version and cipher, and whether the certificate was checked; empty in clear.
+    /// TLS version, cipher and whether the certificate was verified. Empty for plaintext.
     pub(crate) tls: String,
-    /// The CA bundles under which it was opened.
+    /// The CA bundles in effect when the connection was opened.
     pub(crate) ca_bundles: Vec<CaBundle>,
-    /// Why there is none, where the host offers it; else empty.
+    /// Why TLS failed although the host offers it. Otherwise empty.
     pub(crate) tls_failure: String,
-    /// Why it is remarkable that there is none; else empty.
+    /// Why the lack of TLS is noteworthy. Otherwise empty.
     pub(crate) plaintext_reason: &'static str,
-    /// With what this relay logged in there.
+    /// The credentials used to authenticate.
     pub(crate) login: Option<Login>,
-    /// What is written may be a password.
+    /// Whether to keep writes out of trace logs, because they may contain a password.
     redact_writes: bool,
-    /// It brought a message.
+    /// Whether this connection has delivered a message.
     pub(crate) has_delivered: bool,
 }
 
-/// What is read and written may hold a password.
+/// Omits the buffers, which may contain a password.
 impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("Connection");
@@ -91,20 +95,20 @@ impl fmt::Debug for Connection {
     }
 }
 
-/// Why a connection did not come about, for people.
+/// Why a connection could not be established, with a human-readable message.
 #[derive(Debug)]
 pub(crate) enum OpenError {
-    /// The host was not reached.
+    /// The host is unreachable.
     Unreachable(String),
-    /// It was, but there is no TLS with it.
+    /// The host was reached, but the TLS handshake failed.
     Tls(String),
 }
 
 impl Connection {
-    /// Connects; where TLS begins with the connection, it is set up.
+    /// Connects to a host, including the handshake for implicit TLS.
     ///
     /// # Errors
-    /// What the system said, or that the time was up.
+    /// The connection or handshake failed or timed out.
     pub(crate) async fn open(
         hop: Hop,
         config: Arc<Config>,
@@ -130,7 +134,8 @@ impl Connection {
                 )));
             }
         };
-        // What is gathered is whole: waiting for more would only add delay. A failure costs speed and nothing else.
+        // Writes are already buffered, so Nagle's algorithm would only add delay. A failure here
+        // only costs speed.
         let _ = socket.set_nodelay(true);
         let write_timeout = config.timeouts.block;
         let connect_ms = millis(now() - start);
@@ -173,7 +178,7 @@ impl Connection {
         self.session.noise()
     }
 
-    /// What the host offers.
+    /// Returns the SMTP extensions that the host advertised.
     pub(crate) fn extensions(&self) -> &Extensions {
         self.session.extensions()
     }
@@ -183,7 +188,7 @@ impl Connection {
         self.session.login_mechanism()
     }
 
-    /// Content goes with BDAT (RFC 3030).
+    /// Returns whether content is sent with BDAT (RFC 3030).
     pub(crate) fn uses_bdat(&self) -> bool {
         self.session.uses_chunks()
     }
@@ -193,10 +198,11 @@ impl Connection {
         self.session.pipelining_failed()
     }
 
-    /// The handshake, after [`Event::StartTls`]. What came in clear and is not read yet is gone (RFC 3207 section 4.2).
+    /// Performs the TLS handshake after [`Event::StartTls`]. Unread plaintext is discarded
+    /// (RFC 3207 section 4.2).
     ///
     /// # Errors
-    /// Why there is no TLS, for people.
+    /// A description of the handshake failure.
     pub(crate) async fn start_tls(mut self, tls: &NextHopTls) -> Result<Connection, String> {
         self.flush().await;
         self.read.clear();
@@ -212,7 +218,7 @@ impl Connection {
         Ok(self)
     }
 
-    /// Where an attempt over this connection is, which began at `start`.
+    /// Returns the details of an attempt on this connection that began at `start`.
     pub(crate) fn attempt_info(&self, start: Instant) -> AttemptInfo {
         AttemptInfo {
             tls: self.tls.clone(),
@@ -223,22 +229,23 @@ impl Connection {
         }
     }
 
-    /// The session ended for STARTTLS, or so soon after the handshake that TLS must be why: hosts say only then that they do not like
-    /// it.
+    /// Returns whether TLS caused a failure: at STARTTLS or right after the handshake, which is
+    /// when some hosts reject it.
     pub(crate) fn is_tls_failure(&self, failure: &Failure) -> bool {
         let soon = failure.stage <= Stage::Hello && failure.reply.is_none();
         failure.stage == Stage::StartTls || self.session.is_secured() && soon
     }
 
-    /// The session ended right after the host had seen this relay's certificate: under TLS 1.3 it refuses one so.
+    /// Returns whether the session failed right after this relay presented its certificate. That is
+    /// how a TLS 1.3 server rejects one.
     pub(crate) fn is_client_certificate_rejection(&self, failure: &Failure) -> bool {
         let own = self.login.as_ref();
         let own = own.and_then(|login| login.certificate.as_ref());
         own.is_some_and(ClientCertificate::was_presented) && self.is_tls_failure(failure)
     }
 
-    /// It is in clear because TLS failed, and has done its work: what waited with it is sent (`idle`), or its time is up. Other mail
-    /// gets another try at TLS.
+    /// Returns whether this is a plaintext fallback connection that should close because it is
+    /// `idle` or too old. Later mail then tries TLS again.
     pub(crate) fn should_close_plaintext_fallback(&self, idle: bool) -> bool {
         !self.tls_failure.is_empty() && (idle || now() - self.opened >= PLAINTEXT_FALLBACK_MAX)
     }
@@ -248,7 +255,8 @@ impl Connection {
         self.session.answer(answer, now());
     }
 
-    /// Goes on until the session wants something, or `interrupt` is ready while it waits.
+    /// Drives the session until it produces an event, or until `interrupt` completes while it is
+    /// waiting.
     pub(crate) async fn next(&mut self, interrupt: impl Future<Output = ()>) -> Event {
         tokio::pin!(interrupt);
         loop {
@@ -287,7 +295,8 @@ impl Connection {
             Ok(0) => self
                 .session
                 .connection_lost("the next hop closed the connection", now()),
-            // Without TLS's farewell, as many do. Nothing in SMTP ends by the end of its connection.
+            // Many hosts close without a TLS `close_notify`. That is safe because SMTP never uses
+            // EOF as a delimiter.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => self
                 .session
                 .connection_lost("the next hop closed the connection", now()),
@@ -299,7 +308,7 @@ impl Connection {
     }
 
     async fn write(&mut self, bytes: Bytes) {
-        // The session's own buffer is taken over: a small message is not copied once more.
+        // Reuse the session's buffer to avoid copying a small message.
         match self.write_buffer.is_empty() && bytes.is_unique() {
             true => self.write_buffer = BytesMut::from(bytes),
             false => self.write_buffer.extend_from_slice(&bytes),
@@ -309,14 +318,15 @@ impl Connection {
         }
     }
 
-    /// Before a decision that must be fresh when the next octets leave: whatever could take long goes first.
+    /// Flushes a large buffer. Call before a time-sensitive decision, so that a slow write cannot
+    /// make it stale.
     pub(crate) async fn flush_if_long(&mut self) {
         if self.write_buffer.len() > WRITE_BUFFER_BYTES / 2 {
             self.flush().await;
         }
     }
 
-    /// Puts what is gathered on the wire. An error is told to the session.
+    /// Writes buffered output. Errors are reported to the session.
     pub(crate) async fn flush(&mut self) {
         if self.write_buffer.is_empty() {
             return;
@@ -342,10 +352,12 @@ impl Connection {
         }
     }
 
-    /// Writes, and reads what comes meanwhile. A host that will not have the message says so in the middle of it and
-    /// closes (RFC 5321 section 4.2.5 knows no such reply, many send it): unread, its refusal would be lost with the
-    /// connection. And two that only write wait for each other for ever. One that only sends is heard until the session has
-    /// enough of it, and keeps no write waiting that could go on.
+    /// Writes `bytes` while reading any replies.
+    ///
+    /// Many hosts reject a message mid-transfer and close, although RFC 5321 section 4.2.5 has no
+    /// such reply. Unread, the rejection would be lost. Reading also prevents a deadlock when both
+    /// sides write. A host that keeps sending is read until the session gives up, and never starves
+    /// the write.
     async fn write_while_reading(&mut self, mut bytes: BytesMut) -> std::io::Result<()> {
         let mut reads = true;
         while !bytes.is_empty() {
@@ -365,7 +377,7 @@ impl Connection {
             let (written, got) = step.await;
             match got {
                 Poll::Pending => {}
-                // That it sends nothing more is no reason not to take the rest; if it does not, the write says so.
+                // The host may still accept data after closing its side. If not, the write fails.
                 Poll::Ready(Ok(0) | Err(_)) => reads = false,
                 Poll::Ready(Ok(_)) => {
                     self.feed_session();
@@ -380,11 +392,11 @@ impl Connection {
                 Poll::Ready(written) => bytes.advance(written?),
             }
         }
-        // TLS may still hold a part of it.
+        // The TLS layer may still buffer some data.
         self.socket.flush().await
     }
 
-    /// After a write that failed: what the other end had said before is still there to be read.
+    /// Reads any replies that the host sent before a write failed.
     async fn read_final_replies(&mut self) {
         let hear = async {
             loop {
@@ -401,7 +413,7 @@ impl Connection {
         let _ = tokio::time::timeout(FINAL_READ_TIMEOUT, hear).await;
     }
 
-    /// What was read goes to the session.
+    /// Passes the read buffer to the session.
     fn feed_session(&mut self) {
         let bytes = self.read.split().freeze();
         tracing::trace!(hop = %self.hop.address, bytes = %bytes.escape_ascii(), "received");
@@ -409,7 +421,7 @@ impl Connection {
     }
 }
 
-/// Whole milliseconds, for a result.
+/// Converts a duration to whole milliseconds, saturating.
 pub(crate) fn millis(time: Duration) -> u32 {
     u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
 }

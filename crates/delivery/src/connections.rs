@@ -8,13 +8,14 @@ use tokio::sync::mpsc;
 use crate::configured::LiveConfig;
 use crate::next_hop::NextHopQueue;
 
-/// See the module.
+/// Enforces the node-wide connection limit.
 pub(crate) struct Connections {
     open: AtomicU32,
-    /// A next hop waits because the node has all its connections: those without mail close.
+    /// Set when a next hop is waiting because the node is at its limit. Idle connections then
+    /// close.
     pub(crate) starved: AtomicBool,
     configured: Arc<LiveConfig>,
-    /// A worker is started for each. The limit bounds the channel.
+    /// Each message starts a worker. The connection limit bounds the channel.
     worker_requests: mpsc::UnboundedSender<Arc<NextHopQueue>>,
 }
 
@@ -35,7 +36,8 @@ impl Connections {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// Starts a connection that the next hop claimed; when the node has too many already, the next hop waits for one to end.
+    /// Starts a connection that the next hop claimed. At the node's limit, the claim is undone and
+    /// the next hop waits.
     pub(crate) fn start(&self, next_hop: &Arc<NextHopQueue>) {
         let limit = u32::try_from(self.configured.settings().connections).unwrap_or(u32::MAX);
         if self.open.load(Ordering::Relaxed) >= limit {

@@ -1,18 +1,18 @@
-//! With what this relay logs in to smart hosts. Where it comes from is another's business.
+//! Credentials for authenticating to smart hosts. Loading them is up to the caller.
 
 use std::collections::HashMap;
 
 use resource::seal::CertificateBody;
 use sasl::Secret;
 
-/// A name and a password; of an OAuth 2.0 client, the mailbox that it sends for and the client's secret.
+/// A username and password or, for an OAuth 2.0 client, the sending mailbox and the client secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credential {
-    /// Who logs in, unless the smart host's declaration names somebody.
+    /// The username, unless the smart host's config overrides it.
     pub username: String,
-    /// The password; where there is none, the client's secret.
+    /// The password, or the client secret if there is no password.
     pub password: Secret,
-    /// The client's secret, where there is a password beside it.
+    /// The client secret, if there is also a password.
     pub client_secret: Option<Secret>,
     /// The OAuth 2.0 refresh token that the mailbox's owner granted.
     pub refresh_token: Option<Secret>,
@@ -21,24 +21,24 @@ pub struct Credential {
 }
 
 impl Credential {
-    /// What a token is asked for with.
+    /// Returns the secret for OAuth token requests.
     pub(crate) fn client_secret(&self) -> &Secret {
         self.client_secret.as_ref().unwrap_or(&self.password)
     }
 }
 
-/// All credentials, each under `<namespace>/<secret>`, as declarations of smart hosts name them. One who feeds it makes a new one for each
-/// change and sends it over the channel that [`crate::run`] was given.
+/// All credentials, keyed by `<namespace>/<secret>` as smart hosts reference them. On each change,
+/// the provider sends a new set over the channel passed to [`crate::run`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credentials(HashMap<String, Credential>);
 
 impl Credentials {
-    /// Smart hosts that name it are logged in to with this.
+    /// Adds a credential for the smart hosts that reference `name`.
     pub fn insert(&mut self, name: String, credential: Credential) {
         self.0.insert(name, credential);
     }
 
-    /// What stands under a name.
+    /// Returns the credential with this name.
     pub fn get(&self, name: &str) -> Option<&Credential> {
         self.0.get(name)
     }

@@ -1,5 +1,5 @@
-//! Domains that were declared here once. Their mail was accepted for that, and is not returned when the declaration is gone and
-//! their MX still leads to this relay: it waits until somebody puts that right.
+//! Remembers inbound domains that were once configured. If one is removed while its MX still points
+//! to this relay, its accepted mail is deferred instead of bounced as a loop.
 
 use std::collections::HashSet;
 use std::sync::{Mutex, PoisonError};
@@ -9,18 +9,18 @@ use resource::Catalog;
 use crate::attempt::DeliveryItem;
 use crate::route::NoRoute;
 
-/// Domains that are remembered; more are not declared in any cluster that was measured.
+/// Maximum domains remembered. No measured cluster declares more.
 const DOMAINS_MAX: usize = 100_000;
 
-/// See the module.
+/// The set of domains that are or were configured for inbound mail.
 #[derive(Debug, Default)]
 pub(crate) struct KnownInboundDomains {
     domains: Mutex<HashSet<String>>,
 }
 
 impl KnownInboundDomains {
-    /// Remembers an item's domain when it is declared, or must have been: nobody's client may bring mail to any other. A report has
-    /// no such client either, whatever its domain.
+    /// Remembers an item's domain if it is an inbound domain or must have been one. Unauthenticated
+    /// clients can only send to inbound domains. DSNs are excluded from that inference.
     pub(crate) fn observe(&self, work: &DeliveryItem, catalog: Option<&Catalog>) {
         let domain = work.destination();
         let is_declared = catalog.is_some_and(|catalog| catalog.inbound(domain).is_some());
@@ -29,14 +29,14 @@ impl KnownInboundDomains {
         if !is_declared && !was_declared {
             return;
         }
-        // A plain set: a panic elsewhere cannot leave it half changed.
+        // Ignore poisoning: a panic cannot leave the set inconsistent.
         let mut domains = self.domains.lock().unwrap_or_else(PoisonError::into_inner);
         if !domains.contains(domain) && domains.len() < DOMAINS_MAX {
             domains.insert(domain.to_owned());
         }
     }
 
-    /// Why there is no route: for a domain that was declared, a way back to this relay is nothing final.
+    /// Turns a mail loop error into a temporary one if the domain was once configured.
     pub(crate) fn soften_loop_error(&self, domain: &str, no_route: NoRoute) -> NoRoute {
         let domains = self.domains.lock().unwrap_or_else(PoisonError::into_inner);
         if !no_route.is_loop() || !domains.contains(domain) {

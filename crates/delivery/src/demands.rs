@@ -1,5 +1,6 @@
-//! What a domain demands of TLS with each of its MX hosts. That is found with the MX and is part of the [`Site`](crate::site::Site), so
-//! domains with different demands never share a queue or a connection.
+//! A domain's TLS requirements for each MX host. They are resolved with the MX records and are part
+//! of the [`Site`](crate::site::Site), so domains with different requirements never share a queue
+//! or connection.
 
 use std::sync::Arc;
 
@@ -12,7 +13,8 @@ use tls_policy::{TlsRequirement, TlsaStatus};
 
 use crate::route::ANY_DOMAIN;
 
-/// Hosts of a domain whose TLSA records are looked up. Mail goes to no further one, because it may have some.
+/// Maximum hosts per domain whose TLSA records are looked up. Further hosts get no mail, because
+/// they may have TLSA records.
 const TLSA_HOSTS_MAX: usize = 32;
 
 /// The TLSA records of each host, for a domain whose MX answer is signed (RFC 7672 section 2.2.1).
@@ -58,8 +60,8 @@ pub(crate) fn is_sts_exception(settings: &DeliverySettings, domain: &str) -> boo
     listed.any(|one| one.eq_ignore_ascii_case(domain))
 }
 
-/// The policy as this pool applies it. The cached copy stays as it was published, because other
-/// pools share it.
+/// Returns the MTA-STS policy with this pool's exceptions applied. The cached copy is unchanged,
+/// because other pools share it.
 pub(crate) fn apply_sts_exceptions(
     mut policy: Arc<Policy>,
     domain: &str,
@@ -71,7 +73,8 @@ pub(crate) fn apply_sts_exceptions(
     policy
 }
 
-/// One demand for each host, or none at all where no host has one. `published` is empty where DANE does not apply.
+/// Returns one TLS requirement per host, or an empty list if no host has any. `published` is empty
+/// if DANE does not apply.
 pub(crate) fn decide(
     hosts: &[MxHost],
     published: Vec<TlsaStatus>,
@@ -93,7 +96,7 @@ pub(crate) fn decide(
     }
 }
 
-/// Why a host gets no mail, if it gets none. The text has [`ANY_DOMAIN`].
+/// Returns why a host is excluded from delivery, if it is. The text may contain [`ANY_DOMAIN`].
 pub(crate) fn exclusion_reason(host: &str, demand: &TlsRequirement) -> Option<String> {
     match demand {
         TlsRequirement::Unlisted => Some(format!(
@@ -108,7 +111,7 @@ pub(crate) fn exclusion_reason(host: &str, demand: &TlsRequirement) -> Option<St
     }
 }
 
-/// Why a host with which there is no TLS as demanded gets no mail; `cause` says what happened.
+/// Formats the error for a host that does not meet its TLS requirement because of `cause`.
 pub(crate) fn unmet_policy_message(demand: &TlsRequirement, cause: &str) -> String {
     match demand.is_dane() {
         true => format!("DANE forbids delivery to this host: {cause}"),
@@ -116,7 +119,7 @@ pub(crate) fn unmet_policy_message(demand: &TlsRequirement, cause: &str) -> Stri
     }
 }
 
-/// Counts a host that was judged by a policy.
+/// Updates the TLS policy metrics for a host.
 pub(crate) fn record_policy_result(demand: &TlsRequirement, is_met: bool) {
     let policy = match demand {
         TlsRequirement::Nothing => return,

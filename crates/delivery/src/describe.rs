@@ -1,7 +1,7 @@
-//! Metrics of a delivery node: `/metrics` and `docs/reference/metrics.md` show these texts. A test holds every metric that the crate uses
-//! against this file.
+//! Metric descriptions for delivery nodes, shown in `/metrics` and `docs/reference/metrics.md`. A
+//! test checks that every metric the crate uses is listed here.
 
-/// Name, labels with the values that they take where those are few, and meaning.
+/// A metric's name, labels (with their values, if few) and description.
 type Metric = (
     &'static str,
     &'static [(&'static str, &'static str)],
@@ -12,7 +12,7 @@ const PROVIDER: (&str, &str) = ("provider", "a known provider, or a smart host")
 
 const TLS_POLICY: (&str, &str) = ("policy", "`dane`, `mta_sts`, `mta_sts_testing`");
 
-/// Counters. Each starts at 0, with every label value that stands in backticks.
+/// Counters. Each is initialized to 0 for every label value given in backticks.
 pub const COUNTERS: &[Metric] = &[
     (
         "postroad_feedback_events_total",
@@ -178,7 +178,7 @@ pub const COUNTERS: &[Metric] = &[
     ),
 ];
 
-/// Go up and down.
+/// Gauges of a delivery node.
 pub const GAUGES: &[Metric] = &[
     (
         "postroad_delivery_open_connections",
@@ -233,14 +233,14 @@ pub const GAUGES: &[Metric] = &[
     ),
 ];
 
-/// Distributions.
+/// Histograms of a delivery node.
 pub const HISTOGRAMS: &[Metric] = &[(
     "postroad_attempt_seconds",
     &[],
     "Time of a delivery attempt, from its start to its last result.",
 )];
 
-/// Tells the recorder that is installed.
+/// Registers the descriptions with the installed metrics recorder.
 pub fn describe_metrics() {
     for (name, _, meaning) in COUNTERS {
         metrics::describe_counter!(*name, *meaning);

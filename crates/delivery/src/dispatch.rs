@@ -1,4 +1,5 @@
-//! Gives items whose route is known to the queues of their next hops, and starts connections for them.
+//! Gives items whose route is known to the queues of their next hops, and starts connections for
+//! them.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -25,7 +26,7 @@ use crate::resolve::RouteKey;
 use crate::route;
 use crate::site::SiteCache;
 
-/// See the module.
+/// Assigns routed items to next-hop queues and starts connections.
 pub(crate) struct Dispatcher {
     pub(crate) configured: Arc<LiveConfig>,
     pub(crate) lifecycle: Lifecycle,
@@ -36,14 +37,14 @@ pub(crate) struct Dispatcher {
     pub(crate) lookup: Arc<Lookup>,
     pub(crate) parking: Arc<Parking>,
     pub(crate) connections: Arc<Connections>,
-    /// The mail that waits for the MX of its domain.
+    /// Items waiting for an MX lookup, by domain.
     pub(crate) looking_up: Mutex<HashMap<String, Vec<DeliveryItem>>>,
     /// The queue's shards, between which a destination's window is divided.
     pub(crate) shards: AtomicU32,
 }
 
 impl Dispatcher {
-    /// Gives an item to the next hop that `via` leads to.
+    /// Enqueues an item at the next hop for the route `via`.
     pub(crate) fn route(self: &Arc<Self>, work: DeliveryItem, via: RouteKey) {
         let domain = match &via {
             RouteKey::Mx(domain) if route::literal(domain).is_none() => domain,
@@ -52,7 +53,7 @@ impl Dispatcher {
         if let Some(site) = self.sites.fresh(domain, now()) {
             return self.enqueue_at(work, &self.next_hops.get(RouteKey::Site(site)));
         }
-        // It had no hosts lately. Its next connection looks again.
+        // The last lookup found no hosts. The domain's next connection attempt repeats it.
         let own = self.next_hops.get_existing(&via);
         if let Some(next_hop) = own.filter(|_| self.sites.latest(domain).is_none()) {
             return self.enqueue_at(work, &next_hop);
@@ -72,7 +73,7 @@ impl Dispatcher {
         self.reroute(waiting.unwrap_or_default(), &next_hop);
     }
 
-    /// Looks a domain up, and gives the next hop of its mail.
+    /// Resolves a domain and returns its next-hop queue.
     pub(crate) async fn resolve_next_hop(&self, domain: &str) -> Arc<NextHopQueue> {
         let found = self
             .lifecycle
@@ -80,7 +81,7 @@ impl Dispatcher {
             .run_until_cancelled(self.lookup.resolve_site(domain))
             .await;
         let Some(site) = found.flatten() else {
-            // The domain's own next hop knows what to make of any other answer. It never connects.
+            // The domain's own queue handles all other lookup results. It never connects.
             self.sites.mark_no_hosts(domain);
             return self.next_hops.get(RouteKey::Mx(domain.to_owned()));
         };
@@ -91,7 +92,8 @@ impl Dispatcher {
         next_hop
     }
 
-    /// Gives an item back if it may still go by `via`. If its domain's demands have changed since it was routed, it moves on instead.
+    /// Returns the item if `via` is still valid. If its domain's TLS requirements have changed,
+    /// reroutes it and returns `None`.
     pub(crate) fn reroute_if_stale(
         &self,
         work: DeliveryItem,
@@ -133,8 +135,9 @@ impl Dispatcher {
         }
     }
 
-    /// A next hop is left alone and takes no item now: it goes back untried, and is not handed out before the pause is over. Where other
-    /// mail of its destination may go another way, it waits by itself, with the reason.
+    /// Returns an item unattempted because its next hop is in backoff. It is not leased again until
+    /// the backoff ends. If other mail for the destination may take another route, the item is
+    /// deferred individually, with the reason.
     pub(crate) fn defer_for_backoff(
         &self,
         next_hop: &NextHopQueue,
@@ -149,7 +152,8 @@ impl Dispatcher {
         self.outcomes.defer_untried(work, "4.4.1", &pause.text);
     }
 
-    /// A destination's mail goes by a next hop that is left alone. The queue hears it only where none of it may go another way.
+    /// Tells the queue that a destination is in backoff, unless some of its mail may take another
+    /// route.
     pub(crate) fn report_backoff(&self, next_hop: &NextHopQueue, destination: &str, pause: &Pause) {
         if !self.has_alternate_routes(&next_hop.via) {
             let destination = destination.to_owned();
@@ -158,20 +162,21 @@ impl Dispatcher {
         }
     }
 
-    /// Mail for the same destination may go another way because of who sent it, or because only
-    /// some of its recipients are caught.
+    /// Returns whether mail for one destination may take different routes, by sender or because
+    /// only some recipients are caught.
     fn has_alternate_routes(&self, via: &RouteKey) -> bool {
         self.configured.catches()
             || (!matches!(via, RouteKey::Fixed(_)) && self.configured.routes_by_sender())
     }
 
-    /// Several times a second, and when pauses change: moves mail between hand and queue, and starts what may start.
+    /// Releases, parks and wakes items, and starts connections as limits allow. Runs several times
+    /// a second and when pauses change.
     pub(crate) fn maintain(&self, now: Instant) {
         if self.lifecycle.draining.is_cancelled() {
-            // A connection that ends puts its item back.
+            // A closing connection may have requeued its item.
             self.release_waiting();
         }
-        // Those that are still starved say so again.
+        // Next hops that are still starved set the flag again.
         self.connections.starved.store(false, Ordering::Relaxed);
         let active = self.next_hops.active.sweep(now);
         let withdrawn = self.outcomes.leased().withdrawn();
@@ -192,7 +197,7 @@ impl Dispatcher {
         self.parking.wake_lanes(now);
     }
 
-    /// The items that wait at this node for a limit.
+    /// Returns the items on this node that are waiting for a rate limit.
     pub(crate) fn limited(&self, now: Instant) -> v1::LimitedItems {
         let mut all = BTreeMap::new();
         for next_hop in self.next_hops.active.all() {
@@ -207,7 +212,7 @@ impl Dispatcher {
         }
     }
 
-    /// Hands back all items that no connection has begun.
+    /// Releases all items that no connection has started.
     pub(crate) fn release_waiting(&self) {
         let next_hops = self.next_hops.all();
         for work in next_hops.iter().flat_map(|next_hop| next_hop.drain()) {

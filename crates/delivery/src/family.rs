@@ -1,11 +1,11 @@
-//! Sending over IPv4 only: what is left of a host's addresses, and why nothing is.
+//! Filters a host's addresses for IPv4-only delivery.
 
 use std::net::IpAddr;
 
-/// The addresses of `host` that may be used. Those that are this relay's own stay, for they say that the host is no next hop.
+/// Returns the usable addresses of `host`. This relay's own addresses are kept for loop detection.
 ///
 /// # Errors
-/// None is left: that is no word of the DNS on the host, and its mail waits. For people.
+/// No address is left. This is not a DNS verdict on the host, so its mail is deferred.
 pub(crate) fn usable_addresses(
     host: &str,
     ips: Vec<IpAddr>,

@@ -1,4 +1,4 @@
-//! What changes while a node runs: a corrected password, another smart host or target. Whatever waited for it is tried again at once.
+//! Reacts to runtime changes of credentials and routes by retrying the affected mail immediately.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use crate::resolve::RouteKey;
 use crate::site::SiteCache;
 use crate::tls::TrustChange;
 
-/// Next hops that are looked at without a pause: there may be a hundred thousand of them.
+/// Next hops examined between yields. There may be a hundred thousand.
 const NEXT_HOPS_PER_YIELD: usize = 1_000;
 
-/// See the module.
+/// Watches credentials and routes, and retries mail affected by changes.
 pub(crate) struct ChangeWatcher {
     pub(crate) configured: Arc<LiveConfig>,
     pub(crate) notices: Notices,
@@ -32,7 +32,7 @@ pub(crate) struct ChangeWatcher {
 }
 
 impl ChangeWatcher {
-    /// Follows the secrets until nobody can change them any more.
+    /// Watches credentials until their sender is dropped.
     pub(crate) async fn follow_credentials(self: Arc<Self>) {
         let mut credentials = self.logins.credentials();
         let mut before = credentials.borrow_and_update().clone();
@@ -44,7 +44,7 @@ impl ChangeWatcher {
         }
     }
 
-    /// Follows where mail is declared to go, until nobody can declare anything any more.
+    /// Watches routes until the catalog's sender is dropped.
     pub(crate) async fn follow_routes(self: Arc<Self>) {
         let mut catalog = self.configured.catalog.clone();
         let mut before = catalog.borrow_and_update().clone().unwrap_or_default();
@@ -57,7 +57,7 @@ impl ChangeWatcher {
         }
     }
 
-    /// Mail that goes elsewhere from now on is due at once, and what its former next hop asked for does not hold for the new one.
+    /// Retries mail whose route changed. The old next hop's backoff does not apply to the new one.
     async fn retry_rerouted(&self, before: &Catalog, after: &Catalog) {
         let tenants = after.tenants_with_changed_smart_hosts(before);
         let routes = |catalog, to: &str| {
@@ -97,9 +97,10 @@ impl ChangeWatcher {
         }
     }
 
-    /// A person wants a destination's mail tried now. Gives what is left of a pause that its host asked for, which stays.
+    /// Retries a destination now at an operator's request. A backoff that the host requested stays
+    /// in force, and its remainder is returned.
     pub(crate) fn try_now(&self, destination: &str) -> Option<Pause> {
-        // What waits since the domain was declared may go elsewhere than what comes now, and what one tenant sent elsewhere than another's.
+        // The route can depend on arrival time and tenant, so consider every possible route.
         let routes = [0, u64::MAX].map(|at| self.configured.route_for(destination, at, "", None));
         let site = self.sites.invalidate(destination).map(RouteKey::Site);
         let routes: Vec<RouteKey> = routes.into_iter().chain(site).collect();

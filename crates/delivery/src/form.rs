@@ -1,7 +1,8 @@
-//! The form in which a message is sent: as it came, or converted to what next hops take (crate `mime`).
+//! The form in which a message is sent: unchanged, or converted for the next hop (crate `mime`).
 //!
-//! A message that we sign is converted once, before that, and so that every next hop takes it. Any other one is converted for the next
-//! hop that needs it. Both are read once more than other mail, for the plan and for the size.
+//! A message that we sign is converted once before signing, to a form that every next hop accepts.
+//! Other messages are converted per next hop as needed. Both take an extra read, for the plan and
+//! the size.
 
 use std::sync::Arc;
 
@@ -12,36 +13,37 @@ use smtp::client::Transaction;
 use crate::attempt::DeliveryItem;
 use crate::body::Body;
 
-/// How a message is written.
+/// Whether and how a message is converted for sending.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum MessageForm {
-    /// As it came.
+    /// Sent unchanged.
     #[default]
     Whole,
-    /// By a plan.
+    /// Converted according to a plan.
     Converted(Arc<ConversionPlan>, ConversionStats),
 }
 
-/// What a conversion gives.
+/// Properties of a converted message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ConversionStats {
     pub(crate) bytes: u64,
-    /// Some are still above 127: they belong to what somebody signed or encrypted, or to an address that is not ASCII.
+    /// Whether 8-bit bytes remain, in signed or encrypted content or a non-ASCII address.
     pub(crate) eight_bit: bool,
 }
 
 impl MessageForm {
-    /// For a message that goes unsigned to a next hop that takes so much.
+    /// Chooses the form of an unsigned message for a next hop with the given capabilities.
     ///
     /// # Errors
-    /// The body cannot be read now, for people.
+    /// The body is currently unreadable.
     pub(crate) async fn for_next_hop(
         queue: &QueueClient,
         work: &DeliveryItem,
         takes: NextHopSupport,
     ) -> Result<MessageForm, String> {
         let takes_all = takes.eight_bit && takes.utf8_header;
-        // The queue does not know whether a body has long lines, so one that was too large for the handout is read for a plan.
+        // The queue does not know whether a body has long lines, so one that was too large for the
+        // handout is read for a plan.
         let inline = &work.handout.body;
         if !inline.is_empty() {
             let mut look = ContentScan::default();
@@ -61,7 +63,8 @@ impl MessageForm {
         Ok(body.form())
     }
 
-    /// Brings what is said of the message into line with what is sent.
+    /// Updates the transaction's size, 8BITMIME and SMTPUTF8 parameters to match the converted
+    /// message.
     pub(crate) fn update_transaction(&self, transaction: &mut Transaction) {
         if let MessageForm::Converted(_, written) = self {
             transaction.size = written.bytes;
@@ -71,10 +74,10 @@ impl MessageForm {
     }
 }
 
-/// Reads a message to see what it needs; `None`: nothing, or nothing may change.
+/// Reads a message and plans its conversion. Returns `None` if none is needed or allowed.
 ///
 /// # Errors
-/// The body cannot be read now, for people.
+/// The body is currently unreadable.
 pub(crate) async fn plan(
     queue: &QueueClient,
     work: &DeliveryItem,
@@ -95,7 +98,7 @@ async fn run_survey(
         (bytes, last) = body.next(queue, work).await?;
         survey.push(&bytes);
     }
-    // A plan for another message would spoil this one.
+    // A plan made from a corrupt read would damage the message.
     body.check(work)?;
     let plan = survey.finish();
     if !plan.is_needed() {

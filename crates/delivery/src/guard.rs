@@ -1,6 +1,5 @@
-//! What a tenant's choice of a next hop must not achieve: a connection to an address that only the
-//! relay can reach, or mail in another tenant's name. Also keeps the mail of `postroad dev` on
-//! the machine.
+//! Prevents tenant-chosen next hops from reaching internal addresses or sending as another tenant.
+//! Also keeps the mail of `postroad dev` on the machine.
 
 use std::net::IpAddr;
 
@@ -10,7 +9,7 @@ use resource::{Catalog, ForbiddenAddress, SmartHost};
 use crate::reach;
 use crate::route::Hop;
 
-/// Why a next hop is not connected to.
+/// Why connecting to a next hop is forbidden.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RefusedHop {
     #[error(transparent)]
@@ -57,7 +56,7 @@ pub(crate) fn foreign_sender<'a>(catalog: &Catalog, hop: &'a Hop, tenant: &str) 
     (catalog.owner_of(domain.as_str())? != tenant).then_some(sender)
 }
 
-/// The administrator's smart hosts that name this server.
+/// Returns the pool's administrator-defined smart hosts that match this hop.
 fn pool_entries<'a>(catalog: &'a Catalog, hop: &'a Hop) -> impl Iterator<Item = &'a SmartHost> {
     catalog
         .pool_smart_hosts()

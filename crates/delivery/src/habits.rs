@@ -1,4 +1,4 @@
-//! What this node has learned of single hosts: which had TLS, and with which BDAT failed.
+//! Remembers per host whether TLS was available and whether BDAT failed.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use crate::mutex::lock;
 
-/// Hosts in each of the two lists, at about 50 octets each. A full list is emptied and learned again.
+/// Maximum hosts in each of the two sets, at about 50 bytes each. A full set is cleared.
 const HOSTS_MAX: usize = 100_000;
-/// How long a host with which BDAT failed gets DATA. Each new try may delay a message.
+/// How long to use DATA for a host after BDAT failed. Each retry of BDAT may delay a message.
 const BDAT_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Debug, Default)]
 pub(crate) struct HostCapabilityCache {
     with_tls: Mutex<HashSet<SocketAddr>>,
-    /// Until when.
+    /// When BDAT may be tried again, by host.
     without_chunking: Mutex<HashMap<SocketAddr, Instant>>,
 }
 

@@ -18,8 +18,8 @@ mod authors;
 #[cfg(test)]
 mod tests;
 
-/// Bytes in which the header block must end: what the edge lets in, and the relay's own fields.
-/// A message without such a block stays as it is.
+/// The header must end within this many bytes: the edge's limit plus the relay's own fields.
+/// Otherwise the message is not edited.
 const HEADER_SEARCH_BYTES: usize = 2 * HEADER_BYTES_MAX;
 
 const SIGNATURE: &str = "DKIM-Signature";
@@ -63,7 +63,7 @@ impl HeaderEdit {
 #[derive(Debug)]
 pub(crate) struct Editor {
     edit: HeaderEdit,
-    /// What came of the header; `None`: it is written.
+    /// The header bytes buffered so far. `None` once the header has been emitted.
     buffer: Option<BytesMut>,
 }
 
@@ -75,12 +75,12 @@ impl Editor {
         }
     }
 
-    /// Further pieces pass unchanged.
+    /// Returns whether further chunks pass through unchanged.
     pub(crate) fn is_done(&self) -> bool {
         self.buffer.is_none()
     }
 
-    /// Gives what is sent in the place of the next piece.
+    /// Processes the next chunk and returns the bytes to send.
     pub(crate) fn push(&mut self, piece: Bytes, last: bool) -> Bytes {
         let Some(mut buffer) = self.buffer.take() else {
             return piece;
@@ -120,7 +120,7 @@ fn new_from(fields: &[&[u8]], address: &str) -> Option<Vec<u8>> {
     Some(written)
 }
 
-/// Puts `from` in the place of the first From. Signatures cover From, so they go too.
+/// Replaces the first From field with `from`. Also removes DKIM signatures, since they cover From.
 fn replace_author(fields: &[&[u8]], from: &[u8]) -> Vec<u8> {
     let mut from = Some(from);
     let mut written = Vec::new();
@@ -135,8 +135,8 @@ fn replace_author(fields: &[&[u8]], from: &[u8]) -> Vec<u8> {
     written
 }
 
-/// Keeps the signature that helps most with DMARC: of the author's domain, and then RSA, which
-/// every receiver verifies.
+/// Keeps the signature most useful for DMARC. Prefers the author's domain, then RSA, which every
+/// receiver verifies.
 fn keep_one_signature(fields: &mut Vec<&[u8]>) {
     let from = fields.iter().find(|field| has_name(field, "From"));
     let domain = from.and_then(|from| author::domains(value(from)).into_iter().flatten().next());
@@ -159,7 +159,7 @@ fn tag(field: &[u8], name: &str) -> String {
     found.map_or_else(String::new, |(_, value)| value.trim().to_ascii_lowercase())
 }
 
-/// Whole fields with their line ends, those over several lines too.
+/// Splits a header into fields, including continuation lines and line endings.
 fn fields(block: &[u8]) -> Vec<&[u8]> {
     let continues = |byte: &u8, next: &u8| *byte != b'\n' || matches!(next, b' ' | b'\t');
     block.chunk_by(continues).collect()
@@ -169,7 +169,7 @@ fn has_name(field: &[u8], name: &str) -> bool {
     field_name(field).is_some_and(|found| found.eq_ignore_ascii_case(name.as_bytes()))
 }
 
-/// What follows the colon.
+/// Returns the part of a field after the colon.
 fn value(field: &[u8]) -> &[u8] {
     &field[memchr::memchr(b':', field).map_or(0, |colon| colon + 1)..]
 }

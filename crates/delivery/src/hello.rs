@@ -1,5 +1,5 @@
-//! What this node says in EHLO: its name, or where it has none that others know, the address that it speaks from (RFC 5321
-//! section 4.1.3).
+//! Chooses the EHLO argument: the node's fully qualified name or, without one, its local address
+//! (RFC 5321 section 4.1.3).
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -10,13 +10,13 @@ use resource::{Catalog, ProcessName};
 use smtp::client::Config;
 use tokio::net::TcpStream;
 
-/// Stands for the address of a connection that is not there yet.
+/// Placeholder for the local address, replaced once connected.
 const LOCAL_ADDRESS_PLACEHOLDER: Host = Host::Literal(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
 
-/// The log says once what it costs to have no name.
+/// Whether the missing-hostname warning has been logged.
 static WARNED: AtomicBool = AtomicBool::new(false);
 
-/// What to say by what is declared now.
+/// Returns the EHLO name for the current catalog.
 pub(crate) fn host(process: &ProcessName, catalog: Option<&Catalog>) -> Host {
     let hostname = process.at_delivery(catalog);
     let domain = Domain::parse(hostname.name).ok();
@@ -33,7 +33,7 @@ pub(crate) fn host(process: &ProcessName, catalog: Option<&Catalog>) -> Host {
     LOCAL_ADDRESS_PLACEHOLDER
 }
 
-/// The settings for a session over this socket.
+/// Returns the session config with the placeholder replaced by the socket's local address.
 pub(crate) fn with_local_address(socket: &TcpStream, config: Arc<Config>) -> Arc<Config> {
     if config.host != LOCAL_ADDRESS_PLACEHOLDER {
         return config;

@@ -1,4 +1,4 @@
-//! Updates a node's gauges, and forgets what it has not used for long.
+//! Updates a node's gauges and evicts unused state.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,12 +10,12 @@ use crate::outcomes::Outcomes;
 use crate::site::SiteCache;
 use crate::sts::Policies;
 
-/// A next hop where nothing happens is forgotten after this, and with it what its window had learned.
+/// An idle next hop is evicted after this long, along with its learned window.
 const EVICT_AFTER: Duration = Duration::from_secs(900);
-/// How often that is looked at.
+/// Interval between eviction passes.
 const EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 
-/// See the module.
+/// Periodic gauge updates and eviction of unused state.
 pub(crate) struct Housekeeping {
     pub(crate) connections: Arc<Connections>,
     pub(crate) outcomes: Arc<Outcomes>,
@@ -27,7 +27,8 @@ pub(crate) struct Housekeeping {
 }
 
 impl Housekeeping {
-    /// Called by the task that takes items in, so that it forgets no next hop between finding it and giving it an item.
+    /// Runs periodic maintenance. Must run on the task that dispatches items, so that a next hop is
+    /// not evicted between lookup and enqueue.
     pub(crate) fn tick(&mut self, now: Instant) {
         metrics::gauge!("postroad_delivery_open_connections").set(self.connections.count());
         metrics::gauge!("postroad_delivery_leased_items").set(self.outcomes.leased().len() as f64);

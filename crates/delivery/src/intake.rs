@@ -1,4 +1,5 @@
-//! What becomes of a leased item before it has a route: suppressions, returned mail, its reach, and its sender's smart host.
+//! Processes a leased item before routing: suppression checks, returned mail, delivery restrictions
+//! and sender-based routes.
 
 use std::sync::Arc;
 
@@ -22,7 +23,7 @@ use crate::returned::{FeedbackHandler, feedback_address};
 use crate::suspects::{Suspect, Suspects};
 use crate::{sender, suppress};
 
-/// See the module.
+/// Screens newly leased items and passes them to the dispatcher.
 pub(crate) struct Intake {
     pub(crate) configured: Arc<LiveConfig>,
     pub(crate) lifecycle: Lifecycle,
@@ -37,7 +38,7 @@ pub(crate) struct Intake {
 }
 
 impl Intake {
-    /// Takes a leased item in. It is in the hand already.
+    /// Starts processing an item that is already registered as leased.
     pub(crate) fn enqueue(self: &Arc<Self>, work: DeliveryItem) {
         // A panic here must not end the caller, which keeps all leases alive.
         let (item, screen) = (work.item, async { self.screen(work) });
@@ -58,7 +59,7 @@ impl Intake {
         }
         let (intake, item) = (self.clone(), work.item);
         let check = async move {
-            // A node that leaves does not wait for the answer: `admit` hands the item back.
+            // During shutdown, skip the lookup. `admit` then releases the item.
             let lookup = suppress::apply(&intake.suppressions, &mut work, lookups);
             intake.lifecycle.draining.run_until_cancelled(lookup).await;
             if !work.handout.recipients.is_empty() {
@@ -71,7 +72,7 @@ impl Intake {
         self.spawn(item, check);
     }
 
-    /// Routes an item whose open recipients are not suppressed.
+    /// Routes an item whose pending recipients passed the suppression check.
     fn enqueue_checked(self: &Arc<Self>, work: DeliveryItem) {
         if !self.outcomes.admit(work.item) {
             return;
@@ -93,7 +94,7 @@ impl Intake {
         if !self.configured.routes_by_sender() || !sender::is_trusted(&work) {
             return self.enqueue_from(work, &destination, None);
         }
-        // The header is in hand, or has to be fetched: the others do not wait for that.
+        // If the header must be fetched, use a separate task so that other items do not wait.
         let is_here = !work.handout.body.is_empty();
         let (intake, item) = (self.clone(), work.item);
         let find = async move {
@@ -110,7 +111,7 @@ impl Intake {
         }
     }
 
-    /// `domain`: whose mail it is, if anybody's.
+    /// Routes an item to destination `to`. `domain` is the sending domain, if known.
     fn enqueue_from(&self, work: DeliveryItem, to: &str, domain: Option<&str>) {
         if !self.outcomes.admit(work.item) {
             return;
@@ -133,7 +134,7 @@ impl Intake {
         }
     }
 
-    /// Takes over an item to a feedback address, and gives any other item back.
+    /// Handles an item addressed to a feedback address. Returns any other item unchanged.
     fn divert_returned(self: &Arc<Self>, work: DeliveryItem) -> Option<DeliveryItem> {
         let catalog = self.configured.catalog.borrow().clone();
         let address = catalog
@@ -167,7 +168,8 @@ impl Intake {
         None
     }
 
-    /// The item keeps its destination, by which the queue paces it, and goes to the next hop of the sender's domain.
+    /// Forwards returned mail to the original sender. The item keeps its destination for queue
+    /// pacing, but is routed by the sender's domain.
     fn forward_returned(&self, catalog: &Catalog, mut work: DeliveryItem, sender: &Mailbox) {
         for recipient in &mut work.handout.recipients {
             recipient.address = sender.to_string();

@@ -1,6 +1,7 @@
-//! Socket errors as text for people.
+//! Formats socket errors for display.
 
-/// What the system said, without its number, which says nothing to who reads a report.
+/// Returns an I/O error's message without the OS error number, which means nothing to the reader of
+/// a bounce.
 pub(crate) fn cause(error: &std::io::Error) -> String {
     let text = error.to_string();
     match text.split_once(" (os error ") {

@@ -1,16 +1,18 @@
-//! What this node said to whom: the file that keeps a restart from sending again what a next hop already took.
+//! The delivery journal, which keeps a restarted node from resending mail that a next hop already
+//! accepted.
 //!
-//! Two facts of an item are written as they happen: that its final dot is about to be sent, and the results that came
-//! back. A plain `write` is enough: the page cache survives the process, and only a power loss takes it, which the
-//! design allows (a duplicate, never a loss). Only a rewritten file is fsynced, before it takes the old one's name: what a power
-//! loss leaves is a journal, if not the last one.
+//! Two events are recorded per item: that its final dot is about to be sent, and its results.
+//! Writes are not fsynced. The page cache survives a process crash, and a power loss can only cause
+//! a duplicate, never a loss. A rewritten file is fsynced before it replaces the old one, so a
+//! power loss leaves a valid, if older, journal.
 //!
-//! The file is a run of records, each with its length and CRC; whatever follows the first damaged record is a write that
-//! the end of the process tore, and is dropped. One process uses a directory: an `flock` says so.
+//! The file is a sequence of records with length and CRC. Everything from the first corrupt record
+//! on is a torn write and is dropped. An `flock` restricts the directory to one process.
 //!
 //! # Diagnostics
-//! [`Error::Locked`] is an operator's mistake; [`Error::Io`] from a disk that is full or broken ends deliveries that
-//! have not reached their final dot (they are deferred), because a dot that is not written down first could be sent twice.
+//! [`Error::Locked`] is an operator mistake. [`Error::Io`] from a full or broken disk defers
+//! deliveries that have not reached their final dot, because an unjournaled dot could be sent
+//! twice.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
@@ -24,17 +26,19 @@ use rustix::fs::FlockOperation;
 
 use lease::ItemId;
 
-/// The first octets of a journal: its name and version.
+/// The file's magic bytes and format version.
 const MAGIC: &[u8; 16] = b"postroad-sent\x00\x00\x01";
-/// Length and CRC32C of the payload, little endian.
+/// Size of a record header: the payload's length and CRC32C, little endian.
 const RECORD_HEADER_BYTES: usize = 8;
-/// A record's payload: one item's results with 100 recipients of 512 octets of text each fit in a tenth of it.
+/// Maximum payload size. Results for 100 recipients with 512 bytes of text each fit in a tenth of
+/// it.
 const RECORD_BYTES_MAX: usize = 1024 * 1024;
-/// A file below this is not worth rewriting.
+/// Minimum file size for compaction.
 const COMPACT_BYTES_MIN: u64 = 4 * 1024 * 1024;
-/// The file is rewritten when less than one in this many octets is still needed.
+/// The file is compacted when it is this many times larger than its live records.
 const COMPACT_RATIO: u64 = 4;
-/// `remove_item` records wait in memory up to here for the next write: losing one only settles an item twice.
+/// `remove_item` records are buffered up to this size until the next write. Losing one only settles
+/// an item twice.
 const PENDING_BYTES_MAX: usize = 16 * 1024;
 
 const SENT_DOT: u8 = 1;
@@ -47,56 +51,56 @@ pub enum Error {
     /// Another process holds the directory.
     #[error("{0} is in use by another delivery node; give each node a data directory of its own")]
     Locked(PathBuf),
-    /// The file is no journal, or of a later version.
+    /// The file is not a journal, or has a newer format.
     #[error(
         "{0} is not a journal that this version can read; use the version that wrote it, or move the file away once its mail is settled"
     )]
     UnknownFormat(PathBuf),
-    /// The disk refused.
+    /// An I/O operation failed.
     #[error("the journal {path}: {error}; check the disk of the data directory")]
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         error: io::Error,
     },
 }
 
-/// What a restart finds.
+/// The unsettled items found in the journal at startup.
 #[derive(Debug, Default, PartialEq)]
 pub struct Replay {
-    /// Results that came back and may not have reached the queue: settle them first.
+    /// Results that may not have reached the queue. They must be settled first.
     pub results: Vec<v1::SettleRequest>,
-    /// Items whose final dot went out (or was about to) and whose reply is unknown: the results to settle when the
-    /// queue still holds them for us, each an ambiguous deferral.
+    /// Ambiguous deferrals for items whose final dot may have been sent and whose reply is unknown.
+    /// They are settled if the queue still leases the item to this node.
     pub past_dot: Vec<v1::SettleRequest>,
 }
 
-/// Where a journal's octets are kept: a directory, or memory in the simulation.
+/// The journal's storage backend: a directory, or memory in the simulation.
 pub trait JournalStorage {
     /// The journal's path, for errors.
     fn path(&self) -> PathBuf;
 
-    /// Writes at the end; no sync.
+    /// Appends bytes without syncing.
     ///
     /// # Errors
-    /// The disk refused; some of the octets may have been written.
+    /// The write failed, possibly after writing some bytes.
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Removes what lies beyond `length`, as far as the disk lets it.
+    /// Truncates the journal to `length`, on a best-effort basis.
     fn truncate(&mut self, length: u64);
 
-    /// Writes a new journal, syncs it, and gives it the old one's name. The name must not lead to octets that are not on the
-    /// disk: after a power loss they would be zeros, and that is no journal.
+    /// Atomically replaces the journal. The data must be synced before the rename, or a power loss
+    /// could leave a file of zeros.
     ///
     /// # Errors
-    /// The disk refused; the old journal stays.
+    /// The write failed and the old journal remains.
     fn replace(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes the name durable.
+    /// Makes the last rename durable.
     ///
     /// # Errors
-    /// The disk refused.
+    /// The sync failed.
     fn sync_rename(&mut self) -> io::Result<()>;
 }
 
@@ -105,7 +109,7 @@ pub trait JournalStorage {
 pub struct Directory {
     path: PathBuf,
     file: File,
-    /// LeasedItem for its `flock`.
+    /// Held for its `flock`.
     _lock: File,
 }
 
@@ -114,14 +118,14 @@ pub struct Directory {
 pub struct Journal<M = Directory> {
     medium: M,
     length: u64,
-    /// The last record of each unsettled item, whole, so that a rewrite needs no read.
+    /// The latest encoded record of each unsettled item, so that compaction needs no read.
     live: BTreeMap<ItemId, Vec<u8>>,
     live_bytes: u64,
     pending: Vec<u8>,
 }
 
 impl Journal {
-    /// Opens or makes the journal of `directory` and reads what an earlier process left.
+    /// Opens or creates the journal in `directory` and replays it.
     ///
     /// # Errors
     /// See [`Error`].
@@ -155,7 +159,7 @@ impl Journal {
 }
 
 impl<M: JournalStorage> Journal<M> {
-    /// Reads what an earlier process left, which is `bytes`, and begins anew without what is settled.
+    /// Replays `bytes` from a previous process and rewrites the journal without the settled items.
     ///
     /// # Errors
     /// [`Error::UnknownFormat`] and [`Error::Io`].
@@ -175,7 +179,7 @@ impl<M: JournalStorage> Journal<M> {
         }
         let live = read(bytes.get(MAGIC.len()..).unwrap_or_default());
         let replay = replay_of(&live);
-        // Started from a fresh file: the torn tail goes, and so does everything settled.
+        // Start a fresh file, dropping any torn tail and all settled items.
         let whole = encoded_file(&live);
         let failed = |error| Error::Io { path, error };
         medium
@@ -193,43 +197,45 @@ impl<M: JournalStorage> Journal<M> {
         Ok((journal, replay))
     }
 
-    /// Where its octets are.
+    /// Returns the storage backend.
     pub fn medium(&self) -> &M {
         &self.medium
     }
 
-    /// Writes down that the final dot of an item is about to be sent; `if_lost` are the results to settle if this process
-    /// ends before the reply is known.
+    /// Records that an item's final dot is about to be sent. `if_lost` holds the results to settle
+    /// if this process exits before the reply.
     ///
     /// # Errors
-    /// [`Error::Io`]: the dot must then not be sent.
+    /// [`Error::Io`]: the dot must not be sent.
     pub fn record_final_dot(&mut self, if_lost: &v1::SettleRequest) -> Result<(), Error> {
         self.put(SENT_DOT, if_lost)
     }
 
-    /// The journal says that the item's final dot may have gone out.
+    /// Returns whether an item's final dot may have been sent.
     pub fn contains_item(&self, item: ItemId) -> bool {
         self.live.contains_key(&item)
     }
 
-    /// What a restart would settle of an item: its results, or what holds while the reply to its final dot is not known.
+    /// Returns what a restart would settle for an item: its results, or the fallback while the
+    /// reply is unknown.
     pub fn stored_results(&self, item: ItemId) -> Option<v1::SettleRequest> {
         let (payload, _) = unframe(self.live.get(&item)?)?;
         v1::SettleRequest::decode(payload.get(1..)?).ok()
     }
 
-    /// Writes down an item's results.
+    /// Records an item's results.
     ///
     /// # Errors
-    /// [`Error::Io`]: the results still go to the queue; only their safety from this process's death is gone.
+    /// [`Error::Io`]: the results are still sent to the queue, but would not survive a crash.
     pub fn record_results(&mut self, results: &v1::SettleRequest) -> Result<(), Error> {
         self.put(RESULTS, results)
     }
 
-    /// Notes that the queue has the results of an item.
+    /// Records that the queue has an item's results.
     ///
     /// # Errors
-    /// [`Error::Io`]: after a restart the item is settled once more, which the queue answers with `AlreadyTerminal`.
+    /// [`Error::Io`]: a restart settles the item again, and the queue responds with
+    /// `AlreadyTerminal`.
     pub fn remove_item(&mut self, item: ItemId) -> Result<(), Error> {
         let Some(old) = self.live.remove(&item) else {
             return Ok(());
@@ -244,7 +250,8 @@ impl<M: JournalStorage> Journal<M> {
             let whole = encoded_file(&self.live);
             let replaced = self.medium.replace(&whole);
             replaced.map_err(|error| self.io_error(error))?;
-            // First this: whatever becomes of the name, the next record goes to the file that has it.
+            // Update state before syncing. Even if the sync fails, later records go to the new
+            // file.
             self.length = whole.len() as u64;
             self.pending.clear();
             let synced = self.medium.sync_rename();
@@ -275,7 +282,7 @@ impl<M: JournalStorage> Journal<M> {
 
     fn flush(&mut self) -> Result<(), Error> {
         if let Err(error) = self.medium.append(&self.pending) {
-            // A torn record must not stand before good ones: cut back to the last whole one.
+            // Truncate to the last complete record, so that a torn one never precedes good ones.
             self.pending.clear();
             self.medium.truncate(self.length);
             return Err(self.io_error(error));
@@ -293,14 +300,15 @@ impl<M: JournalStorage> Journal<M> {
     }
 }
 
-/// Puts a record around a payload.
+/// Appends a record: length, CRC and payload.
 fn frame(payload: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
     out.extend_from_slice(&crc32c::crc32c(payload).to_le_bytes());
     out.extend_from_slice(payload);
 }
 
-/// Takes the first record off `bytes`: its payload and the rest. `None` at the end and at a damaged record.
+/// Parses the first record and returns its payload and the remaining bytes. Returns `None` at the
+/// end or on corruption.
 fn unframe(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let length = u32::from_le_bytes(bytes.get(..4)?.try_into().ok()?) as usize;
     let crc = u32::from_le_bytes(bytes.get(4..RECORD_HEADER_BYTES)?.try_into().ok()?);
@@ -311,7 +319,7 @@ fn unframe(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     (crc32c::crc32c(payload) == crc).then(|| (payload, &bytes[RECORD_HEADER_BYTES + length..]))
 }
 
-/// The last record of each unsettled item.
+/// Returns the latest record of each unsettled item.
 fn read(mut bytes: &[u8]) -> BTreeMap<ItemId, Vec<u8>> {
     let mut live = BTreeMap::new();
     while let Some((payload, rest)) = unframe(bytes) {
@@ -362,7 +370,7 @@ fn replay_of(live: &BTreeMap<ItemId, Vec<u8>>) -> Replay {
     replay
 }
 
-/// A journal of the live records.
+/// Encodes a complete journal file from the live records.
 fn encoded_file(live: &BTreeMap<ItemId, Vec<u8>>) -> Vec<u8> {
     let mut bytes = MAGIC.to_vec();
     for record in live.values() {

@@ -1,4 +1,4 @@
-//! The driver of the lease side: a stream to each leader, and the one task that holds [`Leases`].
+//! The I/O driver for leases: one stream per shard leader, and the task that owns [`Leases`].
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -24,21 +24,21 @@ use crate::limits::Limits;
 use crate::notice::LeaseNotice;
 use crate::outcomes::Outcomes;
 
-/// Events taken from a stream at once.
+/// Maximum events read from a stream at once.
 const EVENTS_BATCH: usize = 64;
-/// Batches that wait for the task; a stream beyond is read no further.
+/// Maximum batches queued for the task. Beyond this, streams are not read.
 const BATCHES_WAITING_MAX: usize = 8;
-/// How often the time is looked at: fences and keepalives need no finer clock.
+/// Timer interval. Fencing and keepalives need no finer resolution.
 const TICK: Duration = Duration::from_millis(250);
-/// Of a stream's places for requests, one part in so many is for what is said of destinations; the rest is kept for what
-/// keeps lease sessions alive.
+/// Destination hints may use one in this many of a stream's request slots. The rest is reserved for
+/// keeping lease sessions alive.
 const HINT_CAPACITY_DIVISOR: usize = 4;
-/// Items that one request lets go: as many as a leader takes in one entry.
+/// Maximum items per retry request, matching what a leader puts in one log entry.
 const RETRY_BATCH_SIZE: usize = 1_000;
-/// Between two tries to reach a queue node.
+/// Delay between connection attempts to a queue node.
 const RECONNECT_AFTER: Duration = Duration::from_millis(300);
 
-/// What comes from the streams.
+/// An event from a lease stream's task.
 enum StreamEvent {
     Up(String, mpsc::Sender<v1::LeaseRequest>, Box<LeaseStream>),
     Events(String, u64, Vec<v1::LeaseEvent>),
@@ -61,7 +61,7 @@ impl Link {
     }
 }
 
-/// The parts of the node that this task uses.
+/// The node components that the lease task uses.
 pub(crate) struct Parts {
     pub(crate) queue: QueueClient,
     pub(crate) leaving: CancellationToken,
@@ -83,11 +83,11 @@ struct Driver {
     connecting: HashSet<String>,
     leader_addresses: Vec<String>,
     stream_events: mpsc::Sender<StreamEvent>,
-    /// Ends the streams' tasks with the driver.
+    /// Cancels the stream tasks when the driver stops.
     shutdown: CancellationToken,
 }
 
-/// Runs until `shutdown`.
+/// Runs the lease task until `shutdown` is cancelled.
 pub(crate) async fn run(
     parts: Parts,
     leases: Leases,
@@ -155,7 +155,7 @@ impl Driver {
         self.connect();
     }
 
-    /// Opens the streams that are wanted and not there.
+    /// Opens any missing streams to shard leaders.
     fn connect(&mut self) {
         for address in &self.leader_addresses {
             if self.links.contains_key(address) || !self.connecting.insert(address.clone()) {
@@ -173,7 +173,7 @@ impl Driver {
                     Err(status) => {
                         tracing::debug!(address, error = %status, "no Lease stream");
                         tokio::time::sleep(RECONNECT_AFTER).await;
-                        // Serial 0 is no stream's: only the trying is over.
+                        // No stream has serial 0, so this only ends the connection attempt.
                         StreamEvent::Down(address, 0)
                     }
                 };
@@ -203,7 +203,7 @@ impl Driver {
                 );
             }
             StreamEvent::Events(address, serial, events) => {
-                // What a stream still said before it was given up is old.
+                // Ignore events from a stream that has been abandoned.
                 if self
                     .links
                     .get(&address)
@@ -287,7 +287,8 @@ impl Driver {
         }
     }
 
-    /// Ends the pauses after failed connections. Of one that a host asked for the queue hears again.
+    /// Ends backoffs caused by connection failures. A backoff that a host requested is resent to
+    /// the queue.
     fn try_now(&mut self, destinations: &[String]) {
         for destination in destinations {
             match self.parts.changes.try_now(destination) {
@@ -297,7 +298,8 @@ impl Driver {
         }
     }
 
-    /// Asks the leaders to let items go that wait for something of this node's. What is not heard comes at its own time.
+    /// Asks the leaders to retry items that this node deferred. If a request is lost, the items
+    /// retry on their normal schedule.
     fn retry(&mut self, items: Vec<(u32, ItemId)>) {
         let mut shards: HashMap<u32, Vec<v1::ItemRef>> = HashMap::new();
         for (shard, item) in items {
@@ -330,7 +332,7 @@ impl Driver {
         }
     }
 
-    /// Says of destinations what there is room for; the next tick goes on.
+    /// Sends as many destination hints as fit. The next tick sends more.
     fn send_hints(&mut self) {
         let links = self.links.iter();
         let rooms: Vec<_> = links
@@ -351,7 +353,7 @@ impl Driver {
             .try_send(v1::LeaseRequest { what: Some(what) })
             .is_err()
         {
-            // The queue node reads no more, or the stream broke: a new one begins with what is held.
+            // The stream is stalled or broken. A new one will reattach the leased items.
             let serial = link.serial;
             tracing::debug!(
                 address,

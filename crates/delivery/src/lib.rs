@@ -97,13 +97,13 @@ use crate::outcomes::Outcomes;
 use crate::tls::{NextHopTls, Trust};
 use lease::Leases;
 
-/// How long a leaving node waits for the outcome of what it hands back and settles after its drain time.
+/// How long shutdown waits for final releases and settles after the drain timeout.
 const FINAL_SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a leaving node looks whether its hand is empty.
+/// How often shutdown checks whether any items are still leased.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a starting node waits to hear what is paused. Without a control group it then delivers all the same.
+/// How long startup waits for the list of pauses. Without a control group, delivery starts anyway.
 const INITIAL_PAUSES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Where Linux says which boot this is: the same one proves that an earlier process with our directory is dead.
+/// The Linux boot ID. With the same boot ID and data directory, an earlier process must be dead.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Why a delivery node cannot start.
@@ -117,11 +117,11 @@ pub enum Error {
     Ca(#[from] CaError),
 }
 
-/// Delivers until `shutdown` is cancelled and what was begun is done, or its drain time is over. `ready` becomes true when
-/// every shard has a lease session, and false when one has lost it.
+/// Delivers mail until `shutdown` is cancelled and running attempts finish or the drain timeout
+/// expires. `ready` is true while every shard has a lease session.
 ///
 /// # Errors
-/// See [`Error`]; all of them come at the start.
+/// See [`Error`]. All errors occur at startup.
 #[expect(
     clippy::too_many_arguments,
     reason = "each is another source of what it needs, and named at its one call"
@@ -138,7 +138,7 @@ pub async fn run(
 ) -> Result<(), Error> {
     let clients = TlsClients::new(config.tls_ca.as_deref())?;
     let (journal, replay) = Journal::open(&config.data_dir)?;
-    // Without a catalog there is no route: mail for a declared server would go by MX.
+    // Wait for the catalog, or mail with a configured route would be sent by MX.
     let waited = shutdown
         .run_until_cancelled(catalog.wait_for(Option::is_some))
         .await
@@ -197,8 +197,8 @@ pub async fn run(
     Ok(())
 }
 
-/// New for each process, and greater than that of any earlier process under the same boot id: the uptime of the kernel,
-/// which no clock setting moves, then chance.
+/// Returns a process ID that exceeds any earlier one in the same boot: kernel uptime, which clock
+/// changes do not affect, followed by random bytes.
 fn incarnation() -> [u8; 16] {
     #[cfg(target_os = "linux")]
     let clock = rustix::time::ClockId::Boottime;
@@ -213,7 +213,7 @@ fn incarnation() -> [u8; 16] {
     bytes
 }
 
-/// Takes up what an earlier process left in the journal.
+/// Restores the journal entries of a previous process.
 fn replayed(outcomes: &Outcomes, leases: &mut Leases, replay: Replay) {
     if !(replay.results.is_empty() && replay.past_dot.is_empty()) {
         tracing::info!(
@@ -231,8 +231,8 @@ fn replayed(outcomes: &Outcomes, leases: &mut Leases, replay: Replay) {
     }
 }
 
-/// Stops taking, finishes what is begun, hands back the rest. What is past its final dot is never handed back: another node
-/// would send it again at once.
+/// Shuts down gracefully: stops leasing, finishes running attempts and releases the rest. An item
+/// past its final dot is never released, because another node would resend it immediately.
 async fn drain_and_stop(
     drain: Duration,
     lifecycle: &Lifecycle,
@@ -262,21 +262,22 @@ async fn drain_and_stop(
     let _ = tokio::time::timeout(FINAL_SETTLE_TIMEOUT, wait_until_drained(outcomes)).await;
 }
 
-/// Until nothing is in hand and nothing is being handed back.
+/// Waits until no items are leased and all releases are acknowledged.
 async fn wait_until_drained(outcomes: &Outcomes) {
     while !outcomes.leased().is_empty() {
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
 }
 
-/// What proves to the queue that an older process of this node is dead: the same running kernel and the same data
-/// directory, which only one process can have locked. Two nodes that share a name and a machine have two directories.
+/// Returns the boot ID plus the data directory's identity. Only one process can lock the directory,
+/// so a match proves to the queue that an older process is dead. Two nodes with the same name and
+/// machine still differ.
 fn instance_id(data_dir: &std::path::Path) -> String {
     use std::os::unix::fs::MetadataExt;
     let boot = std::fs::read_to_string(BOOT_ID).unwrap_or_default();
     match std::fs::metadata(data_dir) {
         Ok(dir) => format!("{} {}:{}", boot.trim(), dir.dev(), dir.ino()),
-        // Unknown, so equal to no other: the former lease session runs out instead.
+        // Use a unique value, so that the previous lease session expires instead of being replaced.
         Err(_) => format!("{} {:032x}", boot.trim(), rand::random::<u128>()),
     }
 }

@@ -1,20 +1,20 @@
-//! The tasks of a node, and the two steps in which it ends.
+//! Tracks a node's tasks and its two-phase shutdown.
 
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// See the module.
+/// A node's task tracker and shutdown signals.
 #[derive(Clone, Default)]
 pub(crate) struct Lifecycle {
-    /// No new work.
+    /// Cancelled when the node stops taking new work.
     pub(crate) draining: CancellationToken,
-    /// Connections end where they are.
+    /// Cancelled when connections must close immediately.
     pub(crate) abort: CancellationToken,
     pub(crate) tasks: TaskTracker,
 }
 
 impl Lifecycle {
-    /// Starts a task that a leaving node waits for, and that ends early when the node cuts its connections.
+    /// Spawns a task that shutdown waits for, and that is cancelled by `abort`.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks
             .spawn(self.abort.clone().run_until_cancelled_owned(task));

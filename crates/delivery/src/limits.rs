@@ -1,4 +1,5 @@
-//! What limits this node's mail beyond its own settings: the rules in force, and the providers that it has mail for.
+//! Rate limits and pauses beyond the node's own settings: the current rules, and the providers that
+//! it has mail for.
 
 mod flow;
 mod provider;
@@ -20,21 +21,22 @@ pub(crate) use rules::{EffectiveLimits, Rules};
 use crate::mutex::lock;
 use crate::resolve::RouteKey;
 
-/// Signals that wait for the allocator. Further ones pause this node only.
+/// Maximum throttle signals queued for the allocator. Further ones pause only this node.
 const SIGNALS_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Limits {
     rules: Mutex<Arc<Rules>>,
-    /// Of the rules, so that a next hop needs no lock to see that it has them.
+    /// The rules' revision, so that a next hop can check for changes without locking.
     revision: AtomicU64,
     providers: Mutex<HashMap<Arc<str>, Arc<Provider>>>,
     signals: Mutex<Vec<v1::ProviderSignal>>,
     nodes: AtomicU32,
     pub(crate) capacity: Arc<Capacity>,
-    /// Has the flows of mail to all providers together, which pools, tenants and people limit.
+    /// Pseudo-provider for flows across all providers, which pool limits, tenant limits and manual
+    /// pauses apply to.
     all_providers: OnceLock<Arc<Provider>>,
-    /// The allocator should hear from this node.
+    /// Notified when the allocator needs a new report from this node.
     pub(crate) report_needed: Notify,
 }
 
@@ -59,7 +61,7 @@ impl Limits {
         self.change(|rules| rules.apply_catalog(catalog));
     }
 
-    /// How many delivery nodes there are, as the queue says.
+    /// Returns the number of delivery nodes, as reported by the queue.
     pub(crate) fn nodes(&self) -> u32 {
         self.nodes.load(Ordering::Relaxed).max(1)
     }
@@ -68,7 +70,7 @@ impl Limits {
         self.nodes.store(nodes, Ordering::Relaxed);
     }
 
-    /// Whose hosts these are.
+    /// Returns the provider that runs a route's hosts.
     pub(crate) fn provider(&self, via: &RouteKey) -> Arc<Provider> {
         let key = provider::key(via);
         let mut providers = lock(&self.providers);
@@ -101,7 +103,8 @@ impl Limits {
         lock(&self.providers).retain(|_, provider| is_used(provider));
     }
 
-    /// A provider asked for patience. This node obeys at once, and the others hear of it through the allocator.
+    /// Records that a provider is throttling. This node pauses immediately, and the others learn of
+    /// it through the allocator.
     pub(crate) fn signal(&self, signal: v1::ProviderSignal, now: Instant) {
         if signal.pause_ms > 0 {
             let until = now + Duration::from_millis(signal.pause_ms.into());

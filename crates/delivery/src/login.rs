@@ -26,12 +26,12 @@ mod trouble;
 
 use trouble::{LOGINS_MAX, LoginFailures, LoginKey, Reason, login_key};
 
-/// With what one connection logged in.
+/// The credentials that one connection authenticates with.
 #[derive(Clone, Debug)]
 pub(crate) struct Login {
-    /// For the session; `None`: the certificate says who we are.
+    /// SASL credentials. `None` if the client certificate authenticates this relay.
     pub(crate) sasl_credentials: Option<sasl::client::Credentials>,
-    /// For the handshake.
+    /// The client certificate for the TLS handshake.
     pub(crate) certificate: Option<ClientCertificate>,
     declared: SmartHostLogin,
     source_credential: Credential,
@@ -39,21 +39,21 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    /// When a token holds no more.
+    /// Returns when the OAuth token expires, if there is one.
     fn expires_at(&self) -> Option<Instant> {
         self.token.as_ref().map(|token| token.ends)
     }
 }
 
-/// Why there is nothing to log in with.
+/// Why no credentials are available for a login.
 #[derive(Debug)]
 pub(crate) struct CredentialError {
     pub(crate) reason: Reason,
-    /// For people.
+    /// A human-readable description.
     pub(crate) text: String,
 }
 
-/// All logins of a node.
+/// Provides smart host credentials and tracks login failures.
 #[derive(Debug)]
 pub(crate) struct Logins {
     credentials: watch::Receiver<Arc<Credentials>>,
@@ -74,15 +74,15 @@ impl Logins {
         }
     }
 
-    /// All secrets, as they change.
+    /// Returns a receiver for credential updates.
     pub(crate) fn credentials(&self) -> watch::Receiver<Arc<Credentials>> {
         self.credentials.clone()
     }
 
-    /// What a connection to a smart host logs in with now.
+    /// Returns the current credentials for a smart host.
     ///
     /// # Errors
-    /// There is no secret, or no token for it.
+    /// The Secret is missing, or no token can be obtained.
     pub(crate) async fn get(
         &self,
         declared: &SmartHostLogin,
@@ -91,7 +91,8 @@ impl Logins {
         loop {
             let secret = self.credential(declared);
             let made = self.build_login(declared, secret.clone(), network).await;
-            // What a former secret came to is no answer: the mail would wait for one that is there.
+            // If the Secret changed during a failed attempt, retry. Otherwise mail would wait for a
+            // Secret that is already there.
             if made.is_ok() || self.credential(declared) == secret {
                 return made;
             }
@@ -165,7 +166,8 @@ impl Logins {
         })
     }
 
-    /// The host refuses it. `true`: it was a token that had served before, and there may be a better one.
+    /// Discards a token that the host rejected. Returns `true` if it was a cached token, so that a
+    /// new one may work.
     pub(crate) async fn discard_token(&self, login: &Login) -> bool {
         let (Some(client), Some(token)) = (&login.declared.oauth, &login.token) else {
             return false;
@@ -175,7 +177,7 @@ impl Logins {
         !token.is_new
     }
 
-    /// A new connection would log in with the same secret, and its token holds.
+    /// Returns whether a login's Secret is unchanged and its token has not expired.
     pub(crate) fn is_current(&self, login: &Login) -> bool {
         let credentials = self.credentials.borrow();
         let is_unchanged = is_federated(&login.declared)
@@ -183,7 +185,7 @@ impl Logins {
         is_unchanged && login.expires_at().is_none_or(|ends| now() < ends)
     }
 
-    /// Ends when the login is no longer current; without one never.
+    /// Completes when the login is no longer current. Never completes for `None`.
     pub(crate) async fn wait_until_outdated(&self, login: Option<&Login>) {
         let Some(login) = login else {
             return std::future::pending().await;
@@ -191,7 +193,7 @@ impl Logins {
         let mut credentials = self.credentials.clone();
         while self.is_current(login) {
             let changed = async {
-                // Nobody will change them any more.
+                // The sender is gone, so the credentials will never change.
                 if credentials.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -216,18 +218,19 @@ impl Logins {
         self.credentials.borrow().get(&declared.credential).cloned()
     }
 
-    /// What failed lately with a host and would fail again: a wrong password that is tried without end locks the account.
+    /// Returns a recent login failure that would recur. Retrying a wrong password would lock the
+    /// account.
     pub(crate) fn recent_failure(&self, hop: &Hop) -> Option<proto::v1::RecipientResult> {
         let secret = self.credential(hop.login.as_ref()?);
         self.failures.active_failure(hop, secret.as_ref(), now())
     }
 
-    /// A person wants mail to go that waits for this credential.
+    /// Allows an immediate retry with this credential, at an operator's request.
     pub(crate) fn try_now(&self, credential: &str) {
         self.failures.clear_backoff(credential, now());
     }
 
-    /// The host refused a login. `result` is what the mail that waits for it is told.
+    /// Records that the host rejected a login. `result` is given to the mail that waits for it.
     pub(crate) fn record_rejection(
         &self,
         hop: &Hop,
@@ -239,7 +242,7 @@ impl Logins {
             .record_failure(hop, secret, Reason::Refused, result, now());
     }
 
-    /// There was nothing to log in with.
+    /// Records that no credentials were available.
     pub(crate) fn record_missing_credentials(
         &self,
         hop: &Hop,
@@ -259,7 +262,7 @@ impl Logins {
         last.map_or(MechanismSelection::Any, MechanismSelection::Prefer)
     }
 
-    /// The host took the login.
+    /// Records a successful login.
     pub(crate) fn record_success(&self, hop: &Hop, mechanism: Option<Mechanism>) {
         self.failures.record_success(hop);
         if let Some((place, mechanism)) = login_key(hop).zip(mechanism) {
@@ -278,7 +281,7 @@ fn is_federated(declared: &SmartHostLogin) -> bool {
     client.is_some_and(|client| client.credential == OAuthCredential::WorkloadIdentity)
 }
 
-/// What the Secret lacks for this kind of login, followed by advice.
+/// Returns the key that the Secret lacks for this kind of login, followed by advice.
 fn missing_key(declared: &SmartHostLogin, secret: &Credential) -> Option<&'static str> {
     let (is_missing, text) = match declared.oauth.as_ref().map(|client| client.credential) {
         None => (

@@ -1,5 +1,5 @@
-//! From a domain to its site: the MX and the domain's TLS policy are looked up before a queue is chosen. A lookup needs neither a
-//! connection nor a slot.
+//! Resolves a domain to its site (MX hosts and TLS policy) before a next-hop queue is chosen. A
+//! lookup needs no connection or rate-limit slot.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use crate::resolve;
 use crate::site::Site;
 use crate::sts::Policies;
 
-/// Each has a socket, as a connection has.
+/// Maximum concurrent lookups. Each uses a socket.
 const MAX_CONCURRENT_LOOKUPS: usize = 500;
 
-/// See the module.
+/// Resolves domains to their MX hosts and TLS requirements.
 pub(crate) struct Lookup {
     configured: Arc<LiveConfig>,
     resolver: Resolver,
@@ -42,7 +42,7 @@ impl Lookup {
         }
     }
 
-    /// A domain's hosts, with what it demands of them. `None`: the DNS names no host.
+    /// Returns a domain's MX hosts and TLS requirements, or `None` if DNS yields no host.
     pub(crate) async fn resolve_site(&self, domain: &str) -> Option<Site> {
         let settings = self.configured.settings();
         let permit = self.permits.acquire().await;
@@ -62,7 +62,8 @@ impl Lookup {
             true => demands::published(&self.resolver, domain, &site.hosts, port).await,
             false => Vec::new(),
         };
-        // Policies have permits of their own: a slow policy host must not keep other domains from their MX.
+        // Policy fetches have their own permits, so that a slow policy host does not block MX
+        // lookups.
         drop(permit);
         let policy = match settings.mta_sts {
             MtaSts::Enabled => self.policies.policy_for(domain).await,

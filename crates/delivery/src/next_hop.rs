@@ -1,7 +1,7 @@
-//! A next hop: destinations that share their hosts, the items that wait for it, and the connections that serve them.
+//! A next hop: destinations that share hosts, their waiting items and their connections.
 //!
-//! Each connection is a task that pulls from its next hop's queue, so a message costs no task and a kept connection starts
-//! the next one at once.
+//! Each connection is a task that pulls from the next hop's queue. So messages need no task of
+//! their own, and an open connection starts the next one immediately.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -30,14 +30,16 @@ use held::DeferredItems;
 pub(crate) use shared::SendPermit;
 use tenants::TenantRejections;
 
-/// A flow over all providers has room for so many of one provider: a slow one must not take it all.
+/// A cross-provider flow gets this many times the capacity of a single-provider flow, so that one
+/// slow provider cannot use it all.
 const GLOBAL_FLOW_MULTIPLIER: u32 = 6;
-/// How often a refusal because of this relay's set-up is logged for one next hop.
+/// Minimum interval per next hop between log lines about rejections caused by this relay's setup.
 const SETUP_LOG_INTERVAL: Duration = Duration::from_secs(600);
-/// How long a next hop that offers PIPELINING and cannot do it is spoken to without: a try costs a message the whole time of a reply.
+/// How long PIPELINING stays disabled for a next hop that advertises it but fails. Each retry
+/// delays a message by a full reply timeout.
 const NO_PIPELINING_DURATION: Duration = Duration::from_secs(3600);
 
-/// One next hop.
+/// The waiting items and connection state of one next hop.
 #[derive(Debug)]
 pub(crate) struct NextHopQueue {
     pub(crate) via: RouteKey,
@@ -46,7 +48,7 @@ pub(crate) struct NextHopQueue {
     active: Arc<ActiveNextHops>,
     own: Weak<NextHopQueue>,
     state: Mutex<NextHopState>,
-    /// The allocator has answered.
+    /// Notified when the allocator responds.
     allocator_responded: Notify,
     /// One permit for each item that came while connections were idle.
     pub(crate) wake: Notify,
@@ -65,50 +67,52 @@ struct WaitingItem {
 struct NextHopState {
     queue: FairQueue<WaitingItem>,
     window: ConnectionWindow,
-    /// Tasks that may still take items.
+    /// Connection tasks that may still take items.
     connections: u32,
-    /// Those, and the ones whose socket is not closed yet.
+    /// `connections`, plus tasks whose socket is still closing.
     open: u32,
     dialing: u32,
     idle: u32,
-    /// Until when, and why.
+    /// The end time and cause of the current backoff.
     paused: Option<(Instant, PauseCause, Arc<str>)>,
     tenants: TenantRejections,
-    /// The destination that last did so since the next hop judged any mail.
+    /// The destination that last rejected this relay's setup, since the next hop last gave a
+    /// verdict on a message.
     last_rejecting_destination: Option<String>,
-    /// When that was last logged.
+    /// When a setup rejection was last logged.
     setup_logged_at: Option<Instant>,
-    /// Until when no PIPELINING is used.
+    /// PIPELINING is disabled until this time.
     no_pipelining_until: Option<Instant>,
-    /// A transaction came to its end there, and it was not found dead since.
+    /// Whether a transaction has completed since the next hop was last found down.
     proven: bool,
-    /// Whether the host takes our login is not known: one connection finds out. Twenty wrong passwords at once lock an account.
+    /// Whether the login is untested. Only one connection is opened until it succeeds, because
+    /// twenty wrong passwords at once lock an account.
     login_untested: bool,
     held: DeferredItems,
     terms: EffectiveLimits,
     share: Share,
-    /// Its number in reports to the allocator; 0: it is in none.
+    /// This next hop's ID in reports to the allocator, or 0 if it is not reported.
     site: u64,
-    /// Messages that were taken since the last report.
+    /// Messages accepted since the last report.
     accepted: u32,
-    /// Connections that have an item and wait for a permit, with its tenant and rank.
+    /// Tenant and rank of each connection that has an item and is waiting for a rate-limit permit.
     permit_waiters: Vec<(String, Rank)>,
-    /// [`ActiveNextHops`] lists it.
+    /// Whether this next hop is listed in [`ActiveNextHops`].
     is_active: bool,
     last_used: Instant,
     destination_stats: HashMap<String, DestinationStats>,
 }
 
-/// What became of an item that was given to a next hop.
+/// The result of enqueuing an item at a next hop.
 #[derive(Debug)]
 pub(crate) enum Enqueued {
-    /// A connection will take it.
+    /// The item is queued for an existing or later connection.
     Waits,
     /// Start one more connection.
     Connect,
-    /// The next hop takes nothing for so long: hand the item back.
+    /// The next hop is in backoff. Release the item.
     Dead(Box<DeliveryItem>, Pause),
-    /// It is to wait in the queue.
+    /// The item must go back to the shard's queue because of a pause or a full flow.
     Surplus(Box<Surplus>),
 }
 
@@ -160,7 +164,7 @@ impl NextHopQueue {
         })
     }
 
-    /// Gives it an item.
+    /// Adds an item to the next hop's queue.
     pub(crate) fn enqueue(&self, work: DeliveryItem, now: Instant) -> Enqueued {
         let mut state = self.state();
         state.last_used = now;
@@ -201,7 +205,7 @@ impl NextHopQueue {
         }
     }
 
-    /// The item's flow over all providers, where its tenant or the pool has limits.
+    /// Returns the item's cross-provider flow, if its tenant or the pool has limits.
     fn global_flow(&self, state: &NextHopState, work: &DeliveryItem) -> Option<Arc<Flow>> {
         let per_hour = state.terms.rules.global_limit(work.tenant())?;
         let flow = self
@@ -241,12 +245,12 @@ impl NextHopQueue {
         self.mark_changed(state);
     }
 
-    /// No item waits.
+    /// Returns whether no items are waiting.
     pub(crate) fn is_empty(&self) -> bool {
         self.state().queue.is_empty()
     }
 
-    /// An item that lost its connection waits for another one, in its former place.
+    /// Requeues an item that lost its connection, at its former position.
     pub(crate) fn put_back(&self, work: DeliveryItem, now: Instant) {
         let flow = self.provider.flow(work.tenant(), work.class());
         let mut state = self.state();
@@ -254,24 +258,24 @@ impl NextHopQueue {
         self.push(&mut state, work, (flow, wide), now);
     }
 
-    /// The next item, for a result that needs no transaction.
+    /// Removes the next item, to give it a result without a transaction.
     pub(crate) fn pop(&self) -> Option<DeliveryItem> {
         self.state().queue.pop(|_| true).map(|waiting| waiting.work)
     }
 
-    /// All items.
+    /// Removes and returns all items.
     pub(crate) fn drain(&self) -> Vec<DeliveryItem> {
         let all = self.state().queue.extract(|_| true);
         all.into_iter().map(|waiting| waiting.work).collect()
     }
 
-    /// The items that have waited for so long.
+    /// Removes and returns the items that have waited at least `age`.
     pub(crate) fn drain_older(&self, age: Duration, now: Instant) -> Vec<DeliveryItem> {
         let old = self.state().queue.extract(|one| now >= one.since + age);
         old.into_iter().map(|waiting| waiting.work).collect()
     }
 
-    /// A connection's task begins to wait for work (`true`) or no longer does.
+    /// Records that a connection became idle or stopped being idle.
     pub(crate) fn set_idle(&self, idle: bool, now: Instant) {
         let mut state = self.state();
         if !idle {
@@ -279,14 +283,15 @@ impl NextHopQueue {
             return;
         }
         state.idle += 1;
-        // It may have come since the task looked.
+        // An item may have arrived since the task last checked.
         if state.ready(now) > 0 && !state.exceeds_share(now) {
             self.wake.notify_one();
         }
         self.mark_changed(&mut state);
     }
 
-    /// A connection stands (`true`), or its task looks for a host again. Gives how many more are claimed, which waited for the first.
+    /// Records that a connection was established (`true`) or is dialing again. Returns how many
+    /// more connections were claimed after the first login succeeded.
     pub(crate) fn set_established(&self, standing: bool, now: Instant) -> usize {
         let mut state = self.state();
         if !standing {
@@ -299,15 +304,15 @@ impl NextHopQueue {
         if !std::mem::take(&mut state.login_untested) {
             return 0;
         }
-        // This one takes an item itself.
+        // This connection will take one item itself.
         state.idle += 1;
         let more = (0..).take_while(|_| state.claim(now)).count();
         state.idle -= 1;
         more
     }
 
-    /// A transaction ended on a live connection, and the host may have `taken` the message. `true`: there is room for one more
-    /// connection, claimed.
+    /// Records a completed transaction. `taken` is whether the host accepted the message. Returns
+    /// `true` if another connection was claimed.
     pub(crate) fn record_transaction(&self, taken: bool, now: Instant) -> bool {
         if taken {
             self.provider.accepted(now);
@@ -322,8 +327,11 @@ impl NextHopQueue {
         state.claim(now)
     }
 
-    /// A counted connection did not come about. `true`: others stand, so that it was only one too many, and they serve what waits. So
-    /// may those that are being made where a host was `reached`: it turns one away before it has greeted the others.
+    /// Handles a failed connection attempt. Returns `true` if other connections can serve the
+    /// queue, so this was only one too many.
+    ///
+    /// If a host was `reached`, connections still dialing count too, since a host may reject one
+    /// before greeting the others.
     pub(crate) fn record_connect_failure(&self, reached: bool, now: Instant) -> bool {
         let mut state = self.state();
         let others = match reached {
@@ -336,19 +344,19 @@ impl NextHopQueue {
         others > 0
     }
 
-    /// PIPELINING failed there.
+    /// Disables PIPELINING for a while after it failed.
     pub(crate) fn disable_pipelining(&self, now: Instant) {
         self.state().no_pipelining_until = Some(now + NO_PIPELINING_DURATION);
     }
 
-    /// Whether it is spoken to without PIPELINING.
+    /// Returns whether PIPELINING is disabled.
     pub(crate) fn is_pipelining_disabled(&self, now: Instant) -> bool {
         self.state()
             .no_pipelining_until
             .is_some_and(|until| now < until)
     }
 
-    /// Whether a refusal because of this relay's set-up is to be logged: one in a while is.
+    /// Returns whether to log a setup rejection now, subject to a rate limit.
     pub(crate) fn should_log_setup_rejection(&self, now: Instant) -> bool {
         let mut state = self.state();
         let quiet = state
@@ -360,8 +368,8 @@ impl NextHopQueue {
         !quiet
     }
 
-    /// A connection's task takes no item any more: it ends while dialing (`dialing`), or its connection does. `true`: start
-    /// another one, claimed.
+    /// Records that a connection task stopped taking items, possibly while `dialing`. Returns
+    /// `true` if a replacement was claimed and must be started.
     pub(crate) fn connection_ended(&self, dialing: bool, now: Instant) -> bool {
         let mut state = self.state();
         state.last_used = now;
@@ -372,7 +380,8 @@ impl NextHopQueue {
         state.claim(now)
     }
 
-    /// The task of a claimed connection has ended, and its socket is closed. `true`: start another one, claimed.
+    /// Records that a connection's socket is closed. Returns `true` if a replacement was claimed
+    /// and must be started.
     pub(crate) fn connection_closed(&self, now: Instant) -> bool {
         let mut state = self.state();
         state.open = state.open.saturating_sub(1);
@@ -380,13 +389,13 @@ impl NextHopQueue {
         state.claim(now)
     }
 
-    /// `true`: a connection is claimed because items wait that nobody will take.
+    /// Claims a connection if items are waiting that no connection will take.
     #[cfg(test)]
     fn claim(&self, now: Instant) -> bool {
         self.state().claim(now)
     }
 
-    /// A claimed connection will not be made now.
+    /// Cancels a connection claim.
     pub(crate) fn unclaim(&self) {
         let mut state = self.state();
         state.connections = state.connections.saturating_sub(1);
@@ -394,7 +403,7 @@ impl NextHopQueue {
         state.dialing = state.dialing.saturating_sub(1);
     }
 
-    /// Destinations of which items wait.
+    /// Returns the destinations of the waiting items.
     pub(crate) fn waiting_destinations(&self) -> HashSet<String> {
         self.state()
             .queue
@@ -403,7 +412,7 @@ impl NextHopQueue {
             .collect()
     }
 
-    /// Nothing happened here since `since`, and nothing is going on.
+    /// Returns whether the next hop has been idle since `since`.
     pub(crate) fn unused_since(&self, since: Instant) -> bool {
         let state = self.state();
         let is_quiet = state.queue.is_empty() && state.open == 0;
@@ -411,7 +420,7 @@ impl NextHopQueue {
     }
 
     fn state(&self) -> MutexGuard<'_, NextHopState> {
-        // Each change is a few assignments that do not panic.
+        // Ignore poisoning: updates are plain assignments that cannot panic.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.terms.revision() != self.limits.revision() {
             state.terms = self
@@ -432,7 +441,7 @@ fn rank(work: &DeliveryItem) -> Rank {
 }
 
 impl NextHopState {
-    /// What this node's own window allows.
+    /// Returns the connection limit from this node's own window.
     fn connections_max(&self, now: Instant) -> u32 {
         match self.login_untested {
             true => 1,

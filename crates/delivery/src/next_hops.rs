@@ -1,4 +1,4 @@
-//! The next hops that a node knows, by their route.
+//! The registry of a node's next hops, by route.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -12,12 +12,13 @@ use crate::next_hop::{ActiveNextHops, NextHopQueue};
 use crate::notice::{LeaseNotice, Notices};
 use crate::resolve::RouteKey;
 
-/// Deferred items that are tried first when what held them back has changed. One would do, but somebody may have taken it out of the queue.
+/// Deferred items retried as probes after their cause has changed. One would do, but it may have
+/// been removed from the queue.
 const PROBES: usize = 5;
 
-/// See the module.
+/// All next-hop queues of a node, by route.
 pub(crate) struct NextHops {
-    /// Those that have mail or connections.
+    /// The next hops that have mail or connections.
     pub(crate) active: Arc<ActiveNextHops>,
     by_route: Mutex<HashMap<RouteKey, Arc<NextHopQueue>>>,
     configured: Arc<LiveConfig>,
@@ -40,7 +41,7 @@ impl NextHops {
         }
     }
 
-    /// The next hop, which is created if it is not known.
+    /// Returns the next hop for a route, creating it if needed.
     pub(crate) fn get(&self, via: RouteKey) -> Arc<NextHopQueue> {
         let mut next_hops = lock(&self.by_route);
         if let Some(next_hop) = next_hops.get(&via) {
@@ -59,7 +60,7 @@ impl NextHops {
         next_hop
     }
 
-    /// The next hop, if it has had mail lately.
+    /// Returns the next hop for a route, if it has had mail recently.
     pub(crate) fn get_existing(&self, via: &RouteKey) -> Option<Arc<NextHopQueue>> {
         lock(&self.by_route).get(via).cloned()
     }
@@ -69,15 +70,14 @@ impl NextHops {
         lock(&self.by_route).values().cloned().collect()
     }
 
-    /// The next hops whose route is chosen.
+    /// Returns the next hops whose route matches a predicate.
     pub(crate) fn matching(&self, is_chosen: impl Fn(&RouteKey) -> bool) -> Vec<Arc<NextHopQueue>> {
         let all = lock(&self.by_route);
         let matching = all.iter().filter(|(via, _)| is_chosen(via));
         matching.map(|(_, next_hop)| next_hop.clone()).collect()
     }
 
-    /// Secrets have changed: next hops that are logged in to with them are tried at once, and one item of each shows whether others may
-    /// follow.
+    /// Ends backoffs and retries a few probe items at next hops whose credentials changed.
     pub(crate) fn retry_after_credential_change(&self, is_changed: impl Fn(&str) -> bool) {
         for next_hop in self.matching(|via| via.credentials().any(&is_changed)) {
             for destination in next_hop.reset_backoff() {
@@ -87,7 +87,8 @@ impl NextHops {
         }
     }
 
-    /// `before` is the former number of people's pauses. Mail that one of them deferred is tried again when it has ended.
+    /// Retries deferred smart host mail if a manual pause has ended. `before` is the previous
+    /// number of pauses.
     pub(crate) fn retry_after_unpause(&self, before: usize) {
         if self.limits.rules().pauses() < before {
             for next_hop in self.matching(|via| !via.smart_hosts().is_empty()) {
@@ -96,7 +97,7 @@ impl NextHops {
         }
     }
 
-    /// Forgets the next hops and destinations that were not used since then, and with them what their windows had learned.
+    /// Evicts next hops and destinations unused since `since`, along with their learned windows.
     pub(crate) fn forget_unused(&self, since: Instant) {
         let mut destinations = Vec::new();
         lock(&self.by_route).retain(|_, next_hop| {

@@ -1,4 +1,5 @@
-//! Puts the parts of a delivery node together and starts its tasks. Each part holds those that it uses, and none holds the whole.
+//! Wires up the components of a delivery node and starts its tasks. Each component holds only its
+//! own dependencies.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex};
@@ -36,7 +37,7 @@ use crate::suspects::Suspects;
 use crate::tls::NextHopTls;
 use crate::{leases, pacer, settle, worker};
 
-/// What a node is made from.
+/// The external dependencies of a delivery node.
 pub(crate) struct Inputs {
     pub(crate) configured: Arc<LiveConfig>,
     pub(crate) lifecycle: Lifecycle,
@@ -49,15 +50,15 @@ pub(crate) struct Inputs {
     pub(crate) suspects: Arc<Suspects>,
 }
 
-/// What the one task needs that is not started yet: the driver of the leases.
+/// The inputs for the lease driver, the only task not yet started.
 pub(crate) struct LeaseDriverInputs {
     pub(crate) leasing: leases::Parts,
     pub(crate) notices: mpsc::UnboundedReceiver<LeaseNotice>,
-    /// Becomes true when the node knows what is paused.
+    /// Becomes true once the node has received the list of pauses.
     pub(crate) pauses_received: watch::Receiver<bool>,
 }
 
-/// The tasks run until `shutdown`.
+/// Builds the components and spawns their tasks, which run until `shutdown` is cancelled.
 pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriverInputs {
     let Inputs {
         configured,
@@ -70,7 +71,7 @@ pub(crate) fn start(inputs: Inputs, shutdown: &CancellationToken) -> LeaseDriver
         journal,
         suspects,
     } = inputs;
-    // Bounded by the items in hand: each has one request at a time.
+    // These channels are bounded by the leased items, each of which has one request at a time.
     let (notices, noticed) = mpsc::unbounded_channel();
     let (settles, to_settle) = mpsc::unbounded_channel();
     let (connect, to_connect) = mpsc::unbounded_channel();

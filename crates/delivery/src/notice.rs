@@ -3,20 +3,20 @@
 use lease::{ItemId, Lane, Pause};
 use tokio::sync::mpsc;
 
-/// What the lease side is told.
+/// A message to the lease driver.
 #[derive(Debug)]
 pub(crate) enum LeaseNotice {
-    /// So many unsettled items of a destination are wanted from each shard.
+    /// Sets a destination's window: the unsettled items wanted from each shard.
     Window(String, u32),
-    /// A destination backs off.
+    /// Starts a backoff from a destination.
     Busy(String, Pause),
-    /// A destination backs off no more.
+    /// Ends a destination's backoff.
     Free(String),
-    /// A lane is parked, or without a pause is woken.
+    /// Parks a lane, or wakes it if the pause is `None`.
     Park(Lane, Option<Pause>),
-    /// These items wait for what is there now: they are due at once.
+    /// Retries these deferred items now.
     Retry(Vec<(u32, ItemId)>),
-    /// One of the results that must go first, of this shard, is settled.
+    /// A journal result that blocked this shard's lease session has been settled.
     RecoveredResultSettled(u32),
 }
 
@@ -30,12 +30,12 @@ impl Notices {
         let _ = self.0.send(notice);
     }
 
-    /// A destination backs off no more.
+    /// Ends a destination's backoff.
     pub(crate) fn end_backoff(&self, destination: &str) {
         self.send(LeaseNotice::Free(destination.to_owned()));
     }
 
-    /// These items are due at once.
+    /// Requests an immediate retry of these items.
     pub(crate) fn retry(&self, items: Vec<(u32, ItemId)>) {
         if !items.is_empty() {
             self.send(LeaseNotice::Retry(items));

@@ -1,7 +1,7 @@
-//! Bounces through smart hosts that refuse `MAIL FROM:<>`: they are sent once more, from the
-//! address in their From field.
+//! Handles smart hosts that reject `MAIL FROM:<>` by resending the bounce from the address in its
+//! From field.
 //!
-//! The queue still has the null return path, so it never reports on such a message.
+//! The queue still has the null return path, so it never generates a DSN for such a message.
 
 use mail::author::Authors;
 use mail::header::field_name;
@@ -10,8 +10,8 @@ use proto::v1;
 use resource::Catalog;
 use smtp::client::{Outcome, RecipientOutcome, Stage};
 
-/// After MAIL, a refusal is about the sender if it has one of these. Exchange Online says
-/// `SendAsDenied` or `send as this sender`, after the content.
+/// Phrases that mark a rejection after MAIL as being about the sender. Exchange Online replies
+/// `SendAsDenied` or `send as this sender` after the content.
 const SENDER_WORDS: [&str; 8] = [
     "sender",
     "sendas",
@@ -23,8 +23,8 @@ const SENDER_WORDS: [&str; 8] = [
     "<>",
 ];
 
-/// The address that may replace the null sender. It is never a stranger's choice: the provider
-/// would send in that name on our account, and return mail to it.
+/// Returns the address that may replace the null sender. An unauthenticated client never chooses
+/// it, because the provider would send as that address on our account and return mail to it.
 pub(crate) fn substitute(
     catalog: &Catalog,
     message: &v1::HandoutMessage,
@@ -35,7 +35,8 @@ pub(crate) fn substitute(
     (message.is_report || message.has_principal && is_tenants).then_some(author)
 }
 
-/// The host refused the whole transaction for good, and the sender may be why.
+/// Returns whether the host permanently rejected the whole transaction, possibly because of the
+/// sender.
 pub(crate) fn is_refused(outcome: &Outcome) -> bool {
     let names_sender = |reply: &Reply| {
         let text = reply.text.to_ascii_lowercase();
@@ -56,8 +57,8 @@ pub(crate) fn is_refused(outcome: &Outcome) -> bool {
     outcome.recipients.iter().all(refuses)
 }
 
-/// Does what the null sender did, for a message that has lost it: asks the next hop for no
-/// bounces, and gives the field that keeps auto-responders quiet, unless the header has it.
+/// Emulates the null sender's effect. Sets `NOTIFY=NEVER`, and returns an Auto-Submitted field to
+/// suppress auto-replies unless the header has one.
 pub(crate) fn prevent_replies(envelope: &mut Envelope, header: &[u8]) -> &'static str {
     for position in 0..envelope.recipients.len() {
         let never = Notify::default();

@@ -1,4 +1,4 @@
-//! What became of a message, for each recipient: one line an attempt.
+//! Logs delivery results, one line per recipient and attempt.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -8,7 +8,7 @@ use proto::v1;
 use crate::attempt::DeliveryItem;
 use crate::route::Hop;
 
-/// One line for each recipient.
+/// Logs one line for each recipient's result.
 pub(crate) fn log(
     work: &DeliveryItem,
     results: &[v1::RecipientResult],
@@ -33,7 +33,7 @@ pub(crate) fn log(
             tls = result.tls,
             dkim = result.dkim_selectors.join(","),
             reply = %detail.redact_reply(&reply(result), to),
-            // As `queue list` counts them: failed connections too, and this one.
+            // Counted as in `queue list`: includes failed connections and this attempt.
             tries = work.handout.attempts + work.handout.unreached + 1,
             delay_seconds = seconds,
             "{outcome}"
@@ -41,7 +41,7 @@ pub(crate) fn log(
     }
 }
 
-/// What the next hop said, else what happened, with the status that a report would give (RFC 3463).
+/// Formats the next hop's reply or, without one, the error with its DSN status code (RFC 3463).
 fn reply(result: &v1::RecipientResult) -> String {
     match result.code {
         // The text begins with the next hop's own status.
@@ -50,7 +50,7 @@ fn reply(result: &v1::RecipientResult) -> String {
     }
 }
 
-/// From the arrival of a message until now.
+/// Returns the seconds since a message arrived.
 fn seconds_since(arrived_ms: u64) -> f64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let now = now.map_or(0, |now| now.as_millis() as u64);

@@ -1,4 +1,5 @@
-//! The driver of `lease::outcomes`: what is in hand, the journal, and the ways on which results leave.
+//! The I/O driver for `lease::outcomes`: owns the leased items and the journal, and sends results
+//! to the queue.
 
 use std::ops::DerefMut;
 use std::panic::AssertUnwindSafe;
@@ -19,11 +20,11 @@ use crate::notice::{LeaseNotice, Notices};
 use crate::outcome_log;
 use crate::route::Hop;
 
-/// The items in hand, and the ways on which their results leave.
+/// Owns the leased items and the journal, and sends their results to the queue.
 pub(crate) struct Outcomes {
     leased: Mutex<LeasedItems>,
     journal: Mutex<Journal>,
-    /// Credit worth giving became free.
+    /// Notified when enough flow-control credit is free to return it.
     pub(crate) credit: Notify,
     configured: Arc<LiveConfig>,
     leaving: CancellationToken,
@@ -63,12 +64,12 @@ impl Outcomes {
         }
     }
 
-    /// What this node has in hand.
+    /// Locks and returns the leased items.
     pub(crate) fn leased(&self) -> MutexGuard<'_, LeasedItems> {
         lock(&self.leased)
     }
 
-    /// Whether an item gets an attempt. If not, it has been handed back.
+    /// Returns whether an item may be attempted. If not, it has been released.
     pub(crate) fn admit(&self, item: ItemId) -> bool {
         match outcomes::admit(&mut &*self, item, self.leaving.is_cancelled()) {
             Admission::Admitted => true,
@@ -79,7 +80,7 @@ impl Outcomes {
         }
     }
 
-    /// The attempt's results are known: they go to the log, to the journal and to the queue.
+    /// Finishes an attempt: logs the results, journals them and sends them to the queue.
     pub(crate) fn finish(
         &self,
         work: DeliveryItem,
@@ -139,7 +140,7 @@ impl Outcomes {
         });
     }
 
-    /// Ends all attempts; the node leaves and has cut its connections.
+    /// Ends all attempts at shutdown, after connections are closed.
     pub(crate) fn leave(&self) {
         let last = outcomes::leave(&mut &*self);
         for request in last.releases.into_iter().chain(last.in_doubt) {
@@ -148,17 +149,18 @@ impl Outcomes {
         }
     }
 
-    /// Sends results on their way, and writes them down when a restart could else send the mail again.
+    /// Sends results to the queue, journaling them first if a restart could otherwise resend the
+    /// message.
     pub(crate) fn send_results(&self, request: v1::SettleRequest) {
         self.submit(Some(outcomes::journal_results(&mut &*self, request)));
     }
 
-    /// The results that a journal held: the shard's lease session waits for them.
+    /// Sends results recovered from the journal. The shard's lease session waits for them.
     pub(crate) fn send_recovered(&self, request: v1::SettleRequest) {
         self.submit(Some(request));
     }
 
-    /// The queue had an outcome for what it was asked. Gives what it is asked next.
+    /// Handles the queue's response to a settle request. Returns a follow-up request, if any.
     pub(crate) fn handle_settle_response(
         &self,
         asked: v1::SettleRequest,
@@ -175,22 +177,22 @@ impl Outcomes {
         None
     }
 
-    /// Stops working on an item: hands it back, or, when it is no longer ours, forgets it.
+    /// Abandons an attempt. Releases the item, or forgets it if its lease was revoked.
     pub(crate) fn give_up(&self, item: ItemId, stop: StopReason) {
         self.submit(outcomes::give_up(&mut &*self, item, stop));
     }
 
-    /// Hands a grant back: the item counts no attempt and is due at once.
+    /// Releases a lease. No attempt is counted and the item is due immediately.
     pub(crate) fn release(&self, shard: u32, item: ItemId, token: u64, session: u64) {
         self.submit(Some(outcomes::release(shard, item, (token, session))));
     }
 
-    /// The journal need not know of the item any more.
+    /// Removes an item from the journal.
     pub(crate) fn forget(&self, item: ItemId) {
         outcomes::forget(&mut &*self, item);
     }
 
-    /// Settles with the queue until it answers.
+    /// Queues a settle request, which is retried until the queue responds.
     fn submit(&self, request: Option<v1::SettleRequest>) {
         if let Some(request) = request {
             // The receiver lives as long as the node.
@@ -229,7 +231,7 @@ pub(crate) fn after_panic() -> v1::RecipientResult {
     AttemptInfo::default().deferred("4.3.0", "internal error in the delivery node; see its log")
 }
 
-/// Counts the results of an attempt.
+/// Updates the metrics for an attempt's results.
 fn record_metrics(results: &[v1::RecipientResult]) {
     let longest = results.iter().map(|result| result.total_ms).max();
     if let Some(ms) = longest {

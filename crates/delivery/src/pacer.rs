@@ -1,5 +1,5 @@
-//! The task that keeps this node within the limits of the whole cluster: it reports to the allocator, hands its answers to the next
-//! hops, and moves mail between hand and queue as pauses and room change.
+//! The task that enforces cluster-wide limits on this node. It reports demand to the allocator,
+//! passes the granted shares to next hops, and parks or wakes mail as pauses and capacity change.
 
 mod explain;
 mod gauges;
@@ -28,26 +28,28 @@ use explain::Explainer;
 use gauges::Gauges;
 use link::{LinkEvent, Stream};
 
-/// How often shares are renewed and next hops are looked after.
+/// Interval for renewing rate-limit shares and maintaining next hops.
 const TICK: Duration = Duration::from_millis(250);
-/// The least time between two reports, where messages wait for permits and where only connections are counted; and what each site and each node adds.
+/// Minimum time between reports while messages need permits. The next constants give the gap if
+/// only connections are limited, and the increments per site and node.
 const REPORT_GAP: Duration = Duration::from_millis(1);
 const REPORT_GAP_UNMETERED: Duration = Duration::from_millis(10);
 const REPORT_GAP_PER_SITE: Duration = Duration::from_micros(20);
 const REPORT_GAP_PER_NODE: Duration = Duration::from_micros(100);
-/// Reports that may be unanswered.
+/// Maximum unanswered reports.
 const UNANSWERED_MAX: usize = 4_096;
-/// The one stream of a local allocator.
+/// The stream ID used with a local allocator.
 const LOCAL_STREAM_ID: pacing::StreamId = 1;
 
 enum Link {
     Down,
     Up(Stream),
-    /// The queue nodes are older than the allocator. This node allocates its part of each limit by itself.
+    /// The queue nodes are too old to run the allocator, so this node allocates its own part of
+    /// each limit.
     Local(Box<Allocator>, Option<Instant>),
 }
 
-/// The parts of the node that this task uses.
+/// The node components that the pacer task uses.
 pub(crate) struct Parts {
     pub(crate) configured: Arc<LiveConfig>,
     pub(crate) queue: QueueClient,
@@ -63,30 +65,30 @@ pub(crate) struct Parts {
 struct Pacer {
     parts: Arc<Parts>,
     link: Link,
-    /// Of the last report, and of the last answer.
+    /// Sequence number of the last report. `last_response` is the number of the last response.
     sequence: u64,
     last_response: u64,
-    /// When the reports were sent that may still be answered.
+    /// Send times of the reports that may still be answered.
     sent: VecDeque<(u64, Instant)>,
-    /// Since when a report with sites is unanswered.
+    /// When the oldest unanswered report with sites was sent.
     unanswered_since: Option<Instant>,
-    /// The sites of the last report.
+    /// The next hops in the last report, by site ID.
     sites: HashMap<u64, Arc<NextHopQueue>>,
     remembered: Vec<v1::Throttle>,
     explanation_tasks: JoinSet<v1::NodeExplanation>,
     explanations_ready: Vec<v1::NodeExplanation>,
-    /// When the next report may go, and whether one is wanted.
+    /// The earliest time for the next report. `needs_report` is set if one is needed.
     next_report_at: Instant,
     needs_report: bool,
-    /// Becomes true when this node knows the pauses.
+    /// Set to true once this node has received the list of pauses.
     pauses_received: watch::Sender<bool>,
 }
 
-/// Runs until it is dropped.
+/// Runs the pacer until the future is dropped.
 pub(crate) async fn run(parts: Arc<Parts>, pauses_received: watch::Sender<bool>) {
     let (to, mut link_events) = mpsc::channel(1);
     let name = parts.configured.config.name.clone();
-    // Ends the task with this one.
+    // Dropping the set aborts the stream task.
     let mut following = JoinSet::new();
     following.spawn(link::follow(parts.queue.clone(), name, to));
     let mut pacer = Pacer {
@@ -157,14 +159,14 @@ impl Pacer {
         }
     }
 
-    /// People's pauses stay as this node last heard them.
+    /// Switches to a local allocator, keeping the last known manual pauses.
     fn use_local_allocator(&mut self) {
         let mut allocator = Allocator::new(*self.pauses_received.borrow(), now());
         allocator.set_pauses(self.parts.limits.rules().listed_pauses());
         self.switch_link(Link::Local(Box::new(allocator), None));
     }
 
-    /// Another allocator, or none: it knows nothing of this node.
+    /// Switches to a new allocator, or none, and resets all per-stream state.
     fn switch_link(&mut self, link: Link) {
         self.sites.values().for_each(|next_hop| next_hop.detach());
         // The stream was opened with an empty report.
@@ -224,7 +226,7 @@ impl Pacer {
             seen: self.last_response,
             signals: self.parts.limits.take_signals(),
             remembered: std::mem::take(&mut self.remembered),
-            // One at a time: each may have a megabyte.
+            // Send one at a time, since each may be a megabyte.
             explanations: self.explanations_ready.pop().into_iter().collect(),
             sites,
         };
@@ -250,7 +252,7 @@ impl Pacer {
             }
             Link::Down => true,
         };
-        // Reports build on each other.
+        // Reports are incremental, so a lost one requires a new stream.
         if !is_sent {
             self.switch_link(Link::Down);
         }
@@ -320,7 +322,7 @@ impl Pacer {
     }
 }
 
-/// A report with one node's part of each limit. Each node keeps one connection at least.
+/// Scales a report's limits to one node's part. Each node keeps at least one connection.
 fn divide_limits(mut report: v1::ShareReport, nodes: u32) -> v1::ShareReport {
     for site in report.sites.iter_mut().filter(|_| nodes > 1) {
         let of_tenants = site.flows.iter_mut().filter_map(|flow| flow.limit.as_mut());

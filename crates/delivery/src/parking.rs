@@ -1,4 +1,5 @@
-//! Mail that waits in the queue instead of in this node's hand, because it is paused or its provider is slow.
+//! Keeps mail in the queue instead of leasing it to this node, while it is paused or its provider
+//! is slow.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -13,10 +14,10 @@ use crate::next_hop::{NextHopQueue, Surplus};
 use crate::notice::{LeaseNotice, Notices};
 use crate::outcomes::Outcomes;
 
-/// How long the queue keeps a lane parked that this node does not wake. Then its mail comes once more.
+/// How long the queue keeps a lane parked unless this node wakes it. Its mail is then leased again.
 const PARK_DURATION: Duration = Duration::from_secs(600);
 
-/// See the module.
+/// Parks and wakes lanes (one tenant's mail of one class for one destination on one shard).
 pub(crate) struct Parking {
     /// The flows that have parked lanes, each with its provider.
     parked: Mutex<Vec<(Arc<Flow>, Arc<Provider>)>>,
@@ -35,7 +36,7 @@ impl Parking {
         }
     }
 
-    /// Parks an item that a person has paused whichever way it goes, and gives any other back.
+    /// Parks an item that is manually paused on all routes. Returns any other item.
     pub(crate) fn park_if_paused(&self, work: DeliveryItem) -> Option<DeliveryItem> {
         let mail = (work.destination(), work.tenant(), work.class());
         let Some(pause) = self.limits.rules().lane_pause(mail, now()) else {
@@ -47,7 +48,7 @@ impl Parking {
         None
     }
 
-    /// Sends an item back to the queue that its next hop does not keep.
+    /// Returns an item that its next hop cannot keep to the queue.
     pub(crate) fn park(&self, next_hop: &NextHopQueue, surplus: Surplus) {
         let Surplus {
             work,
@@ -70,7 +71,7 @@ impl Parking {
                 provider.name()
             ),
         };
-        // Other mail of the lane may go another way, and must not wait for this one.
+        // Defer instead of parking, because other mail in the lane may take another route.
         let is_routed = self.limits.rules().is_routed_by_sender(work.tenant());
         if is_routed && !is_wide && !next_hop.via.smart_hosts().is_empty() {
             next_hop.track_unattempted(&work);
@@ -82,7 +83,7 @@ impl Parking {
         self.park_lane(work, flow, provider, text);
     }
 
-    /// Hands an item back, and has the queue keep the rest of its lane.
+    /// Releases an item and asks the queue to park its lane.
     fn park_lane(
         &self,
         work: DeliveryItem,
@@ -96,7 +97,7 @@ impl Parking {
             tenant: flow.tenant.clone(),
             class: flow.class.clone(),
         };
-        // Under the lock, so that this and a wake of the lane reach the queue in their order.
+        // Hold the lock so that parks and wakes of the lane reach the queue in order.
         let mut parked = lock(&self.parked);
         if flow.park(&lane) {
             parked.push((flow, provider));
@@ -127,7 +128,7 @@ impl Parking {
         });
     }
 
-    /// Wakes the lanes whose mail goes another way from now on.
+    /// Wakes the lanes whose route has changed.
     pub(crate) fn wake_rerouted(&self, is_moved: impl Fn(&Lane) -> bool) {
         lock(&self.parked).retain(|(flow, provider)| {
             self.wake(provider, flow.wake_matching(&is_moved));

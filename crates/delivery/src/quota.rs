@@ -1,5 +1,5 @@
-//! Smart hosts that take a limited number of recipients in a day. The queue counts them for all delivery nodes ([`proto`]); this node has a
-//! few in hand, so that a message costs no question.
+//! Daily recipient quotas of smart hosts. The queue keeps the count for all delivery nodes
+//! ([`proto`]). This node reserves recipients in batches, so that most messages need no request.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -14,19 +14,19 @@ use resource::document::sha256;
 use crate::clock::now;
 use crate::mutex::lock;
 
-/// A node reserves this fraction of a day's recipients at once. It may let thirty such portions expire in a day, 1.5 % of the limit; accounts
-/// with a small limit are counted exactly.
+/// A node reserves one in this many of the daily quota at once. At most thirty batches expire per
+/// day, 1.5% of the limit. Small quotas are counted exactly.
 const RESERVATION_DIVISOR: u32 = 2_000;
-/// What was reserved is used within this time, or counts as used.
+/// Reserved recipients that are unused after this long count as used.
 const RESERVATION_TTL: Duration = Duration::from_secs(50 * 60);
-/// While the queue cannot be asked, it is asked again so often.
+/// Retry interval while the queue is unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// The longest that mail waits before the queue is asked again.
+/// Maximum time before an exhausted quota is checked again.
 const EXHAUSTED_RECHECK_MAX: Duration = Duration::from_secs(3600);
-/// Octets of an account's name: enough that no two have the same.
+/// Bytes of hash in an account name, enough to avoid collisions.
 const NAME_HASH_BYTES: usize = 16;
 
-/// What a smart host takes of one account in a day.
+/// The daily recipient limit of one account at a smart host.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Quota {
     /// A hash of host and login.
@@ -35,8 +35,8 @@ pub(crate) struct Quota {
 }
 
 impl Quota {
-    /// `None`: it takes any number. The same login at the same host is one account, whatever the port.
-    /// Without a login, the pool and each tenant count separately.
+    /// Returns a smart host's quota, or `None` if it has none. The same login at the same host is
+    /// one account, regardless of port. Without a login, the pool and each tenant count separately.
     pub(crate) fn for_host(host: &SmartHost) -> Option<Quota> {
         let recipients = host.limits.recipients_per_day?;
         let login = host.login.as_ref();
@@ -56,14 +56,14 @@ impl Quota {
     }
 }
 
-/// One account, as this node knows it.
+/// This node's reservation state for one account.
 #[derive(Debug, Default)]
 struct Account {
-    /// Reserved, and not used yet.
+    /// Recipients reserved but not yet used.
     left: u32,
-    /// When the last of these were.
+    /// When the last reservation was made.
     reserved_at: Option<Instant>,
-    /// Until when there are no more, and why.
+    /// Set while no recipients are available: until when, and why.
     exhausted: Option<(Instant, Arc<str>)>,
 }
 
@@ -81,17 +81,18 @@ impl Account {
     }
 }
 
-/// All accounts with a limit.
+/// This node's reservations for all accounts with a quota.
 #[derive(Debug, Default)]
 pub(crate) struct Quotas {
     /// The limit is part of the key, so a raised limit counts at once.
     accounts: Mutex<HashMap<Quota, Account>>,
-    /// Held while the queue is asked: of several connections that wait one asks for all.
+    /// Held during a reservation request, so that one connection requests for all waiting ones.
     reservation_lock: tokio::sync::Mutex<()>,
 }
 
 impl Quotas {
-    /// Up to `wanted` recipients; 0: the account is closed, and its mail waits.
+    /// Takes up to `wanted` recipients from the quota. Returns 0 if none are available and the mail
+    /// must wait.
     pub(crate) async fn take(&self, quota: &Quota, wanted: u32, queue: &QueueClient) -> u32 {
         let mut taken = self.take_reserved(quota, wanted);
         if taken == wanted {
@@ -127,7 +128,7 @@ impl Quotas {
         account.map_or(0, |account| account.take(wanted, now()))
     }
 
-    /// The host did not accept these recipients, so they do not count.
+    /// Returns recipients that the host did not accept to the quota.
     pub(crate) fn refund(&self, quota: &Quota, recipients: u32) {
         if let Some(account) = lock(&self.accounts).get_mut(quota) {
             account.left = account.left.saturating_add(recipients);
@@ -137,7 +138,7 @@ impl Quotas {
         }
     }
 
-    /// For how long there are no more recipients, and why.
+    /// Returns the remaining backoff if the quota is exhausted or unavailable.
     pub(crate) fn closed(&self, quota: &Quota) -> Option<Pause> {
         let accounts = lock(&self.accounts);
         let (until, why) = accounts.get(quota)?.exhausted.as_ref()?;
@@ -159,7 +160,7 @@ fn apply_reservation(
 ) {
     account.exhausted = match answer {
         Ok(answer) if answer.granted > 0 => {
-            // What is older counts no longer than this.
+            // Any older reservation now expires together with this one.
             account.left += answer.granted;
             account.reserved_at = Some(now);
             None
@@ -182,7 +183,7 @@ fn apply_reservation(
     };
 }
 
-/// `14:00 UTC`.
+/// Formats a time as `14:00 UTC`.
 fn format_utc_time(unix_ms: u64) -> String {
     let minutes = unix_ms / 60_000;
     format!("{:02}:{:02} UTC", minutes / 60 % 24, minutes % 60)

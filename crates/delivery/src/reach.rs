@@ -1,5 +1,5 @@
-//! A relay for tests delivers only to some addresses, or everything to one (`spec.delivery` of the RelayCluster): nobody's customers get its
-//! mail.
+//! Delivery restrictions for test relays (`spec.delivery` of the RelayCluster): deliver only to
+//! some addresses, or redirect everything, so that real customers get no mail.
 
 use std::collections::HashSet;
 
@@ -31,23 +31,24 @@ pub(crate) fn annotate(
     results
 }
 
-/// What becomes of an item.
+/// Where an item goes after delivery restrictions are applied.
 #[derive(Debug, PartialEq)]
 pub(crate) enum RestrictedRoute {
-    /// What is left of it goes to its destination.
+    /// The remaining recipients go to the item's destination.
     Destination,
-    /// It goes to an address of this domain, which stands in the place of its recipients.
+    /// The recipients are replaced by a redirect address in this domain.
     Redirected(String),
-    /// What is left of it goes to this inbox server.
+    /// The remaining recipients go to this inbox server.
     Inbox(Target),
-    /// Nobody gets it.
+    /// No recipient may be delivered to. Holds the results.
     Nobody(Vec<v1::RecipientResult>),
 }
 
 fn reach(catalog: &Catalog, recipient: &v1::HandoutRecipient) -> RecipientDisposition {
     match Mailbox::parse(&recipient.address, true) {
         Ok(address) => catalog.recipient_disposition(&address),
-        // It cannot be sent to anybody, which is said where that is tried.
+        // An invalid address cannot be sent to. The error is reported when the transaction is
+        // built.
         Err(_) => RecipientDisposition::Open,
     }
 }
@@ -57,9 +58,10 @@ pub(crate) fn is_inbox(catalog: &Catalog, hop: &Hop) -> bool {
     !hop.smart_host && catalog.inbox().is_some_and(|inbox| hop.is_at(inbox))
 }
 
-/// The header field that must come first for this hop, which is empty except for the inbox.
+/// Returns the header field to prepend for this hop, which is empty except for the inbox.
 ///
-/// `None`: the item must not be sent there. It was routed before `delivery.catch` changed.
+/// Returns `None` if the item must not be sent there, because it was routed before `delivery.catch`
+/// changed.
 pub(crate) fn first_field(catalog: &Catalog, hop: &Hop, work: &DeliveryItem) -> Option<Vec<u8>> {
     if is_inbox(catalog, hop) {
         return Some(format!("{CAUGHT_TENANT_PREFIX}{}\r\n", work.tenant()).into_bytes());
@@ -70,7 +72,7 @@ pub(crate) fn first_field(catalog: &Catalog, hop: &Hop, work: &DeliveryItem) -> 
     (!is_caught).then(Vec::new)
 }
 
-/// Takes out of an item whom this relay may not deliver to.
+/// Applies the delivery restrictions to an item, removing or redirecting recipients.
 pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> RestrictedRoute {
     let recipients = &work.handout.recipients;
     let each: Vec<(u32, RecipientDisposition)> = recipients
@@ -83,7 +85,8 @@ pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> 
     {
         return RestrictedRoute::Destination;
     }
-    // An attempt has one next hop, so allowed and redirected recipients take turns: neither group waits until the other is delivered.
+    // An attempt has one next hop, so allowed and redirected recipients take turns: neither group
+    // waits until the other is delivered.
     let any_allowed = each
         .iter()
         .any(|(_, reach)| *reach == RecipientDisposition::Open);

@@ -1,18 +1,19 @@
-//! The reason classes of results, for events.
+//! Classifies delivery failures for events.
 
 use events::Reason;
 use mail::{EnhancedCode, Reply};
 use proto::v1;
 use smtp::client::{FailureScope, NextHop, RecipientOutcome, Stage, Verdict, reason_from_reply};
 
-/// The class of a host's refusal in a transaction with so many `recipients`; 0 if it refused nothing.
+/// Returns the reason class of a rejection in a transaction with `recipients` recipients, or 0 if
+/// there was none.
 pub(crate) fn classify_outcome(outcome: &RecipientOutcome, recipients: usize) -> u32 {
     let refusal = outcome
         .reply
         .as_ref()
         .filter(|_| outcome.verdict != Verdict::Delivered);
     let Some(reply) = refusal else { return 0 };
-    // The rows that apply only to declared hosts are all about the setup.
+    // The rules specific to configured hosts all concern the setup.
     let hop = if outcome.scope == FailureScope::Setup {
         NextHop::Declared
     } else {
@@ -27,7 +28,7 @@ pub(crate) fn classify_outcome(outcome: &RecipientOutcome, recipients: usize) ->
     }
 }
 
-/// Gives a class to the remaining failures: refused sessions, and what this node decided itself.
+/// Classifies the remaining failures: rejected sessions and locally generated results.
 pub(crate) fn classify_remaining(
     mut results: Vec<v1::RecipientResult>,
 ) -> Vec<v1::RecipientResult> {

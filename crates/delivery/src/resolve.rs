@@ -1,4 +1,4 @@
-//! From a next hop to its hosts: asks the DNS what `route` needs to know.
+//! Resolves a next hop to its hosts, performing the DNS lookups that `route` needs.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -15,25 +15,26 @@ use crate::route::{self, Hop, NoRoute, Route};
 use crate::site::Site;
 use crate::{demands, family};
 
-/// Hosts of a domain that are looked up: a zone may list hundreds, and some names without an address must not hide a good one
-/// behind them.
+/// Maximum MX hosts looked up per domain. A zone may list hundreds, but a few without an address
+/// must not hide a good one.
 const HOSTS_MAX: usize = 32;
 
 /// How a next hop is reached.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum RouteKey {
-    /// As the DNS says of this domain, or at this address literal. Where the domain has hosts, its mail moves on to their site.
+    /// By the DNS records of this domain, or to this address literal. If the domain has hosts, its
+    /// mail moves to their site.
     Mx(String),
     /// These MX hosts.
     Site(Arc<Site>),
     /// These servers, in this order.
     Fixed(Vec<Target>),
-    /// The first of these that takes it.
+    /// The first of these smart hosts that accepts the mail.
     SmartHosts(Vec<SmartHost>),
 }
 
 impl RouteKey {
-    /// Its hosts are the recipient's own, as the DNS names them.
+    /// Returns whether the hosts are the recipient's own, found through DNS.
     pub(crate) fn is_by_mx(&self) -> bool {
         matches!(self, RouteKey::Mx(_) | RouteKey::Site(_))
     }
@@ -53,7 +54,8 @@ impl RouteKey {
         }
     }
 
-    /// Its hosts speak for each other. Declared ones stand in for each other instead.
+    /// Returns whether one host's reply speaks for all. Configured hosts are independent fallbacks
+    /// instead.
     pub(crate) fn is_one_receiver(&self) -> bool {
         match self {
             RouteKey::Mx(_) | RouteKey::Site(_) => true,
@@ -62,7 +64,7 @@ impl RouteKey {
         }
     }
 
-    /// For people, best first.
+    /// Returns the host names for display, in order of preference.
     pub(crate) fn hosts(&self) -> Vec<String> {
         match self {
             RouteKey::Mx(domain) => vec![domain.clone()],
@@ -79,7 +81,7 @@ impl RouteKey {
         }
     }
 
-    /// The names of the secrets with which this relay logs in there.
+    /// Returns the names of the Secrets used to log in on this route.
     pub(crate) fn credentials(&self) -> impl Iterator<Item = &str> {
         let hosts = self.smart_hosts();
         let logins = hosts.iter().filter_map(|host| host.login.as_ref());
@@ -94,19 +96,19 @@ impl fmt::Display for RouteKey {
     }
 }
 
-/// Where mail of ours would come back to this relay.
+/// This relay's own names and addresses, for loop detection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OwnIdentity {
-    /// What its nodes are called, lower case.
+    /// The lower-case names of the relay's nodes.
     pub(crate) names: Vec<String>,
-    /// Where its nodes listen, whatever the port.
+    /// The addresses of the relay's nodes, on any port.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Where this very process listens.
+    /// The sockets on which this process listens.
     pub(crate) listen: Vec<SocketAddr>,
 }
 
 impl OwnIdentity {
-    /// A connection to this address and port would end at this relay.
+    /// Returns whether a connection to this address and port would reach this relay.
     fn matches(&self, ip: IpAddr, port: u16) -> bool {
         let ip = ip.to_canonical();
         let here = |at: &SocketAddr| {
@@ -116,20 +118,21 @@ impl OwnIdentity {
     }
 }
 
-/// The address is one of this machine's: only those can be bound to.
+/// Returns whether an address is local, by trying to bind to it.
 fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// What the DNS says of a next hop.
+/// The result of resolving a next hop.
 pub(crate) enum Resolution {
     Route(Route),
-    /// This domain has hosts, and so a site.
+    /// The domain has MX hosts, so its mail belongs to a site.
     Site(String),
 }
 
-/// A domain's MX answer, and whether it counts as signed. All of routing asks here: the two questions are cached apart, and mail would go
-/// round between two answers that differ.
+/// Looks up a domain's MX records and whether they are DNSSEC-signed. All routing must use this
+/// function: validated and plain lookups are cached separately, and differing responses would make
+/// mail loop between queues.
 pub(crate) async fn mx(resolver: &Resolver, domain: &str, dane: Dane) -> (MxAnswer, bool) {
     match dane {
         Dane::Disabled => (resolver.mx(domain).await, false),
@@ -140,7 +143,8 @@ pub(crate) async fn mx(resolver: &Resolver, domain: &str, dane: Dane) -> (MxAnsw
     }
 }
 
-/// The hops to try, best first. The text of an error may have [`route::ANY_DOMAIN`].
+/// Resolves a route to its hops, in order of preference. Error texts may contain
+/// [`route::ANY_DOMAIN`].
 pub(crate) async fn hops(
     via: &RouteKey,
     resolver: &Resolver,
@@ -162,7 +166,7 @@ pub(crate) async fn hops(
                 MxAnswer::Hosts(_) | MxAnswer::NoMx => {
                     return Ok(Resolution::Site(destination.clone()));
                 }
-                // No other answer names a host: this gives the reason.
+                // The remaining responses have no hosts, so this only produces the error.
                 answer => route::hosts(destination, answer, &own.names, &mut rand::rng())
                     .map(|_| Route::from_hosts(Vec::new())),
             },
@@ -222,8 +226,9 @@ async fn resolve_mx_hosts(
     Ok(route)
 }
 
-/// Makes the hosts that the site's demands exclude count as unreachable (RFC 8461 section 8.4), and gives the reasons. An address of this
-/// relay stays: it says which hosts are better than we are, and is never connected to.
+/// Marks hosts excluded by the site's TLS policy as unreachable (RFC 8461 section 8.4) and returns
+/// the reasons. This relay's own address is kept to determine which hosts are preferred over it,
+/// and is never connected to.
 fn exclude(
     site: &Site,
     found: &mut [(MxHost, AddressAnswer)],
@@ -243,7 +248,7 @@ fn exclude(
     reasons
 }
 
-/// A server that is declared for a domain of ours.
+/// Represents a configured inbound target as a smart host without a login.
 fn without_login(target: Target) -> SmartHost {
     SmartHost {
         target,
@@ -257,7 +262,8 @@ fn without_login(target: Target) -> SmartHost {
     }
 }
 
-/// A server that was declared and cannot be found is a mistake to be corrected, never a reason to return mail.
+/// Resolves configured servers. A lookup failure is a config error, so it always defers and never
+/// bounces.
 async fn resolve_configured(
     servers: &[SmartHost],
     smart_host: bool,
@@ -279,7 +285,7 @@ async fn resolve_configured(
     let mut reason = String::from("no server is declared");
     for (server, found) in servers.iter().zip(found) {
         let target = &server.target;
-        // A final dot says how the name is looked up, and is no part of it.
+        // A trailing dot only affects the lookup and is not part of the name.
         let host = target.host.to_string();
         let host = host.trim_end_matches('.');
         let hop = |ip| Hop {

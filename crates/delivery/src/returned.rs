@@ -1,4 +1,5 @@
-//! Signed return paths on the way out, and the mail that comes back to them. The crate `feedback` decides.
+//! Signs outgoing return paths and processes mail sent back to them. The logic is in the `feedback`
+//! crate.
 
 use std::sync::Arc;
 
@@ -14,10 +15,11 @@ use crate::body::Body;
 use crate::configured::LiveConfig;
 use crate::form::MessageForm;
 
-/// Reports that a node processes at once. Each holds up to 1 MiB and searches the history.
+/// Maximum bounces and complaints processed concurrently. Each holds up to 1 MiB and searches the
+/// history.
 const MAX_CONCURRENT_REPORTS: usize = 4;
 
-/// What a node keeps for returned mail.
+/// Signs return paths and processes late bounces and complaints.
 pub(crate) struct FeedbackHandler {
     paths: ReturnPaths,
     permits: Semaphore,
@@ -35,7 +37,7 @@ impl FeedbackHandler {
         }
     }
 
-    /// Replaces the return path with a signed one, if the sender's domain asks for that. Gives the
+    /// Replaces the return path with a signed one, if the sender's domain enables that. Returns a
     /// header field that repeats it, for complaints in which the return path is redacted.
     pub(crate) async fn sign_return_path(
         &self,
@@ -58,7 +60,7 @@ impl FeedbackHandler {
         Some(field)
     }
 
-    /// Reads a message that came to a feedback address, and says what becomes of it.
+    /// Processes a message sent to a feedback address and returns its disposition.
     pub(crate) async fn read(
         &self,
         catalog: &Catalog,
@@ -66,7 +68,7 @@ impl FeedbackHandler {
         recipient: &Mailbox,
     ) -> Result<Disposition, String> {
         let _permit = self.permits.acquire().await;
-        // The first piece is longer than what is read of a report.
+        // The first chunk covers everything that is parsed of a bounce or complaint.
         let (content, _) = Body::new(work, &MessageForm::Whole)
             .next(&self.queue, work)
             .await?;
@@ -83,7 +85,8 @@ impl FeedbackHandler {
     }
 }
 
-/// An edge gives a feedback address a message of its own.
+/// Returns the item's recipient if it is a feedback address. Edge nodes queue such a recipient as a
+/// separate message.
 pub(crate) fn feedback_address(catalog: &Catalog, work: &DeliveryItem) -> Option<Mailbox> {
     catalog.return_path_tenant(work.destination())?;
     let [only] = &work.handout.recipients[..] else {

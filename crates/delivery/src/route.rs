@@ -1,5 +1,5 @@
-//! From a destination to the hosts that may take its mail, in the order to try them (RFC 5321 section 5.1). Pure: what
-//! the DNS said and the random source come in as arguments; `resolve` asks.
+//! Orders the hosts that may accept a destination's mail (RFC 5321 section 5.1). DNS responses and
+//! randomness are arguments; `resolve` performs the lookups.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -10,52 +10,53 @@ use tls_policy::TlsRequirement;
 
 use crate::quota::Quota;
 
-/// Addresses tried for one connection, over all hosts: "at least two" (RFC 5321 section 5.1), and few enough that a
-/// next hop of silent hosts is given up within minutes.
+/// Maximum addresses tried per connection, across all hosts. RFC 5321 section 5.1 asks for "at
+/// least two". Few enough that unresponsive hosts are given up within minutes.
 const ADDRESSES_MAX: usize = 8;
-/// Addresses of one host among them, where it has so many and others want room too: one of each family.
+/// Minimum addresses allotted to each host when hosts compete for room: one per address family.
 const ADDRESSES_PER_HOST_MIN: usize = 2;
 const _: () = assert!(ADDRESSES_PER_HOST_MIN <= ADDRESSES_MAX);
 
-/// Stands for the domain in what is said of hosts that several share; see [`NoRoute::for_domain`]. No name has it.
+/// Placeholder for the domain in errors about hosts that several domains share; see
+/// [`NoRoute::for_domain`]. It cannot occur in a real name.
 pub(crate) const ANY_DOMAIN: &str = "\0";
 
 /// RFC 3463 X.4.6: routing loop detected.
 const LOOP_STATUS: &str = "5.4.6";
 
-/// A place to connect to.
+/// One host address to connect to, with its delivery settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hop {
-    /// The host's name, for logs, results and certificates; an address literal for one.
+    /// The host name or address literal, for logs, results and certificate checks.
     pub(crate) host: String,
-    /// Where it listens.
+    /// The IP address and port.
     pub(crate) address: SocketAddr,
-    /// Whether mail goes there under TLS.
+    /// The TLS policy for this host.
     pub(crate) tls: TlsPolicy,
     /// The name of a CA bundle that is trusted for this host only.
     pub(crate) ca: Option<Arc<str>>,
-    /// What the recipients' domain demands beyond that. Declared hosts have no demand.
+    /// The recipient domain's MTA-STS or DANE requirement. Configured hosts have none.
     pub(crate) demand: TlsRequirement,
-    /// It speaks LMTP (RFC 2033).
+    /// Whether the host speaks LMTP (RFC 2033).
     pub(crate) lmtp: bool,
-    /// It passes mail on. An MX or a target of the recipient's domain is the recipient's own host.
+    /// Whether the host relays mail onward, unlike an MX or a target of the recipient's domain.
     pub(crate) smart_host: bool,
-    /// How to log in there, if that is wanted.
+    /// The login config, if the host requires authentication.
     pub(crate) login: Option<SmartHostLogin>,
-    /// The only address from which it takes mail, if it has one.
+    /// The only sender address that the host accepts, if restricted.
     pub(crate) sender: Option<Arc<str>>,
-    /// How many recipients it takes in a day, if that is limited.
+    /// The host's daily recipient limit, if any.
     pub(crate) quota: Option<Quota>,
-    /// How many recipients it takes in one transaction, if that is limited.
+    /// The host's recipient limit per transaction, if any.
     pub(crate) recipients_per_message: Option<u32>,
-    /// Header fields that it writes itself.
+    /// Header fields that the host rewrites.
     pub(crate) rewrites: Arc<[Arc<str>]>,
-    /// It refuses mail with more than one DKIM-Signature.
+    /// Whether the host rejects mail with more than one DKIM-Signature.
     pub(crate) single_signature: bool,
 }
 
 impl Hop {
-    /// A host that nobody declared: found by MX or by its address.
+    /// Creates a hop with default settings, for a host found by MX or address.
     pub(crate) fn with_defaults(host: String, address: SocketAddr) -> Hop {
         let tls = TlsPolicy::Opportunistic;
         Hop {
@@ -75,7 +76,7 @@ impl Hop {
         }
     }
 
-    /// Puts a host that was found by MX under its domain's policy.
+    /// Applies the domain's TLS requirement to an MX host.
     pub(crate) fn demand(&mut self, demand: &TlsRequirement) {
         self.demand = demand.clone();
         self.tls = match demand {
@@ -85,32 +86,32 @@ impl Hop {
         };
     }
 
-    /// Whether it has the name and port of a declared server.
+    /// Returns whether the hop has the name and port of a configured target.
     pub(crate) fn is_at(&self, target: &Target) -> bool {
         target.port == self.address.port()
             && target.host.to_string().trim_end_matches('.') == self.host
     }
 
-    /// This is an address of the same server as the other one, where we are the same client.
+    /// Returns whether both hops have the same host name, port and login.
     pub(crate) fn is_same_host(&self, other: &Hop) -> bool {
         let is_same_server = self.host == other.host && self.address.port() == other.address.port();
         is_same_server && self.login == other.login
     }
 }
 
-/// Where mail may go.
+/// The hops to try for a destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
-    /// Best first.
+    /// The hops in order of preference.
     pub(crate) hops: Vec<Hop>,
-    /// Every host that may take the mail is among them: what all of them refuse for good fails. Else it waits, for a host that
-    /// was passed over may take it.
+    /// Whether every eligible host is included. Only then is a permanent rejection by all hops
+    /// final; otherwise a skipped host might still accept the mail.
     pub(crate) is_complete: bool,
 }
 
 impl Route {
-    /// At most [`ADDRESSES_MAX`] hops, from the hops of each host. As many hosts as fit have a place: the best one's many
-    /// addresses must not hide the others.
+    /// Builds a route of at most [`ADDRESSES_MAX`] hops. Includes as many hosts as fit, so that one
+    /// host's many addresses do not crowd out the others.
     pub(crate) fn from_hosts(mut hosts: Vec<Vec<Hop>>) -> Route {
         hosts.retain(|host| !host.is_empty());
         let each = (ADDRESSES_MAX / hosts.len().max(1)).max(ADDRESSES_PER_HOST_MIN);
@@ -127,14 +128,14 @@ impl Route {
     }
 }
 
-/// Why there is no hop, in the words of a recipient's result.
+/// A routing failure, in the form of a recipient result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NoRoute {
-    /// The mail fails now; else it waits.
+    /// Whether the mail bounces instead of being deferred.
     pub(crate) permanent: bool,
     /// Enhanced status code (RFC 3463).
     pub(crate) enhanced: &'static str,
-    /// For people.
+    /// A human-readable description.
     pub(crate) text: String,
 }
 
@@ -156,7 +157,7 @@ impl NoRoute {
         }
     }
 
-    /// The domain's TLS policy leaves no host.
+    /// Builds the error for a domain whose TLS policy excludes all hosts.
     pub(crate) fn forbidden(text: String) -> NoRoute {
         // RFC 3463 X.7.5: cryptographic failure.
         NoRoute {
@@ -165,7 +166,7 @@ impl NoRoute {
         }
     }
 
-    /// The same for one of the domains that share the hosts.
+    /// Returns a copy with the domain placeholder replaced by `domain`.
     pub(crate) fn for_domain(&self, domain: &str) -> NoRoute {
         NoRoute {
             text: self.text.replace(ANY_DOMAIN, domain),
@@ -173,12 +174,12 @@ impl NoRoute {
         }
     }
 
-    /// Its mail would come back to this relay.
+    /// Returns whether the error is a mail loop back to this relay.
     pub(crate) fn is_loop(&self) -> bool {
         self.enhanced == LOOP_STATUS
     }
 
-    /// A domain that was declared here leads back to this relay, which has no route for it.
+    /// Builds the error for a formerly configured domain whose MX still points to this relay.
     pub(crate) fn undeclared(domain: &str) -> NoRoute {
         let text = format!(
             "the MX of {domain} leads back to this relay, and no target is declared for it; declare the domain with its mail \
@@ -190,7 +191,7 @@ impl NoRoute {
         }
     }
 
-    /// There are hosts, but none that has an address now.
+    /// Builds the error for a domain whose hosts currently have no address.
     fn unreachable_now(text: String) -> NoRoute {
         // RFC 3463 X.4.4: unable to route.
         NoRoute {
@@ -203,14 +204,14 @@ impl NoRoute {
 /// The hosts of a domain that may take its mail.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Hosts {
-    /// Best first.
+    /// The hosts in order of preference.
     pub(crate) hosts: Vec<MxHost>,
-    /// By its name one of the others is ourselves: we are the backup of these.
+    /// Whether this relay is listed by name as a backup MX for these hosts.
     pub(crate) backup: bool,
 }
 
-/// The address in an address literal such as `[192.0.2.1]` or `[IPv6:2001:db8::1]` (RFC 5321 section 4.1.3); `None` when the
-/// destination is a domain or another kind of literal.
+/// The address in an address literal such as `[192.0.2.1]` or `[IPv6:2001:db8::1]` (RFC 5321
+/// section 4.1.3); `None` when the destination is a domain or another kind of literal.
 pub(crate) fn literal(destination: &str) -> Option<IpAddr> {
     let inner = destination.strip_prefix('[')?.strip_suffix(']')?;
     match inner.get(..5) {
@@ -219,14 +220,14 @@ pub(crate) fn literal(destination: &str) -> Option<IpAddr> {
     }
 }
 
-/// The address that an MX record names where a host belongs, as `192.0.2.1` or `[192.0.2.1]`: no rule allows it, and all know what
-/// is meant. The DNS gives names with a backslash before what hosts have not.
+/// Parses an MX host that is really an address, such as `192.0.2.1` or `[192.0.2.1]`. This is
+/// invalid but unambiguous. The resolver escapes special characters with backslashes.
 pub(crate) fn parse_mx_address(host: &str) -> Option<IpAddr> {
     let bare: String = host.chars().filter(|c| !"\\[]".contains(*c)).collect();
     bare.strip_prefix("ipv6:").unwrap_or(&bare).parse().ok()
 }
 
-/// The one hop to an address literal.
+/// Builds the single-hop route to an address literal.
 pub(crate) fn to_literal(
     destination: &str,
     ip: IpAddr,
@@ -240,8 +241,8 @@ pub(crate) fn to_literal(
     Ok(Route::from_hosts(vec![vec![hop]]))
 }
 
-/// The hosts to ask for addresses, from a domain's MX answer. `own`: what we are called, lower case; mail is never sent
-/// there by an MX record.
+/// Returns the hosts to resolve from a domain's MX response. `own` lists this relay's lower-case
+/// names, which are never routed to.
 pub(crate) fn hosts(
     domain: &str,
     answer: MxAnswer,
@@ -263,7 +264,7 @@ pub(crate) fn hosts(
                 Ok(Hosts { hosts, backup })
             }
         }
-        // RFC 7505 section 4. Its reply code 556 is for who is asked by SMTP; here nobody was, so nobody said it.
+        // RFC 7505 section 4. Its reply code 556 is not used, because no SMTP server replied.
         MxAnswer::Null => Err(NoRoute::permanent(
             "5.1.10",
             format!("{domain} accepts no mail (null MX)"),
@@ -288,8 +289,8 @@ pub(crate) fn hosts(
     }
 }
 
-/// The hops from the hosts and their addresses, in the hosts' order. `backup`: see [`Hosts`]. `truncated`: the domain has more hosts,
-/// no better ones, that were not looked up.
+/// Builds a route from hosts and their addresses, preserving the host order. For `backup`, see
+/// [`Hosts`]. `truncated` means that further, less preferred hosts were not looked up.
 pub(crate) fn hops(
     domain: &str,
     found: Vec<(MxHost, AddressAnswer)>,
@@ -304,7 +305,7 @@ pub(crate) fn hops(
     });
     let better = |(host, _): &(MxHost, _)| own_at.is_none_or(|own| host.preference < own);
     let is_best = !backup && own_at.is_some() && !found.iter().any(better);
-    // Behind ourselves no host counts.
+    // Hosts less preferred than this relay are irrelevant.
     let truncated = truncated && own_at.is_none();
     let mut lookup_failed = None;
     let mut hosts = Vec::new();
@@ -332,7 +333,8 @@ pub(crate) fn hops(
     Err(match lookup_failed {
         Some(reason) => NoRoute::temporary(reason),
         None if is_best => loop_error(domain),
-        // A backup keeps the mail until the better hosts are back, in the DNS too.
+        // A backup MX keeps the mail until the preferred hosts are back, including their DNS
+        // records.
         None if backup || own_at.is_some() => NoRoute::unreachable_now(format!(
             "no mail host of {domain} that is better than this relay has an address now"
         )),
@@ -344,8 +346,8 @@ pub(crate) fn hops(
     })
 }
 
-/// Only better hosts than ourselves may take it: "all MX records with a preference value equal to or greater than ours
-/// MUST be discarded" (RFC 5321 section 5.1).
+/// Keeps only hosts preferred over this relay: "all MX records with a preference value equal to or
+/// greater than ours MUST be discarded" (RFC 5321 section 5.1).
 fn preferred_hosts(mut hosts: Vec<MxHost>, own: Option<u16>) -> Vec<MxHost> {
     if let Some(own) = own {
         hosts.retain(|host| host.preference < own);

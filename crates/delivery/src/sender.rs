@@ -1,21 +1,23 @@
-//! Whose mail an item is, where that chooses its way out: a domain may have a provider of its own.
+//! Determines an item's sending domain, for domains that have their own smart host.
 
 use proto::QueueClient;
 
 use crate::attempt::DeliveryItem;
 use crate::dkim;
 
-/// The sender is somebody of the tenant's, or the queue itself. Anybody may write the tenant's domain into mail to one of its inbound
-/// domains.
+/// Returns whether the sender is an authorized client or the queue itself. Anyone can claim the
+/// tenant's domain in mail to one of its inbound domains.
 pub(crate) fn is_trusted(work: &DeliveryItem) -> bool {
     let message = work.handout.message.as_ref();
     message.is_some_and(|message| message.has_principal || message.is_report)
 }
 
-/// The domain of its author, or, where the header does not name one, that of its return path; lower-case A-labels.
+/// Returns the author's domain or, if the header has none, the return path's, as lower-case
+/// A-labels.
 ///
 /// # Errors
-/// The body cannot be read now. The return path is no substitute then: it may select another account.
+/// The body is currently unreadable. The return path is not used then, because it may select
+/// another account.
 pub(crate) async fn domain(
     queue: &QueueClient,
     work: &DeliveryItem,

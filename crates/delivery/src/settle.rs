@@ -1,4 +1,4 @@
-//! Results on their way to the queue: kept, here and in the journal, until it has them.
+//! Sends results to the queue, retrying until they are acknowledged.
 
 use std::sync::Arc;
 
@@ -10,11 +10,12 @@ use tokio::sync::mpsc;
 
 use crate::outcomes::Outcomes;
 
-/// Free credit is given back at once from so many items on; below, the next tick is soon enough.
+/// Freed credit is returned immediately once it reaches this many items, and otherwise at the next
+/// tick.
 const CREDIT_FLUSH_THRESHOLD: u32 = 64;
 
-/// Settles what comes until the sender is gone and everything has its outcome. The queue's client puts what is asked at
-/// once into common frames and asks again until there is an outcome.
+/// Settles requests until the channel closes and all are answered. The queue client batches
+/// concurrent requests and retries them.
 pub(crate) async fn run(
     queue: QueueClient,
     outcomes: Arc<Outcomes>,

@@ -11,21 +11,21 @@ use crate::form::MessageForm;
 use crate::header_edit::HeaderEdit;
 use crate::mutex::lock;
 
-/// What became of the wish to sign.
+/// The result of signing a message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SigningResult {
-    /// Whole fields with their CRLF, to go before the message; empty: unsigned.
+    /// The DKIM-Signature fields to prepend, with CRLF. Empty if unsigned.
     pub(crate) fields: Bytes,
-    /// Of the keys that signed.
+    /// Selectors of the keys that signed.
     pub(crate) selectors: Vec<String>,
-    /// In which the message is signed, and has to be sent.
+    /// The form in which the message was signed and must be sent.
     pub(crate) form: MessageForm,
-    /// It should be signed, must not go unsigned, and no key is there.
+    /// Whether to defer the message because it must be signed and no key is available.
     pub(crate) must_wait: bool,
 }
 
-/// One message's signatures, each made when first asked for: one for each header that next hops
-/// get, and for each set of fields that they write themselves.
+/// One message's lazily computed signatures: one per header edit and set of fields that the next
+/// hop rewrites.
 #[derive(Debug, Default)]
 pub(crate) struct Signature(Mutex<HashMap<HeaderEdit, SignatureForms<OnceCell<SigningResult>>>>);
 

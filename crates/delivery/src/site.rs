@@ -1,4 +1,5 @@
-//! Sites: the MX hosts that several destinations share, and which destination has which.
+//! Sites (sets of MX hosts shared by several destinations) and the cache that maps destinations to
+//! them.
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
@@ -11,19 +12,19 @@ use tls_policy::TlsRequirement;
 
 use crate::mutex::lock;
 
-/// How long mail goes to a destination's site without another look at the resolver, which has the real cache.
+/// How long a destination's site is used without consulting the resolver, which has the real cache.
 const CACHE_TTL: Duration = Duration::from_secs(10);
-/// Destinations that are remembered: about 100 octets each. Mail for further ones is looked up each time.
+/// Maximum destinations cached, at about 100 bytes each. Further ones are looked up every time.
 const DESTINATIONS_MAX: usize = 500_000;
 
-/// A set of MX hosts, with what the domains that use it demand of TLS there.
+/// A set of MX hosts, with the TLS requirements of the domains that use it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Site {
-    /// By preference and name, never empty.
+    /// The hosts, sorted by preference and name. Never empty.
     pub(crate) hosts: Vec<MxHost>,
     /// The known provider that runs them.
     pub(crate) provider: Option<Arc<str>>,
-    /// One for each host, or none at all for domains without a TLS policy.
+    /// One TLS requirement per host, or empty for domains without a TLS policy.
     pub(crate) demands: Vec<TlsRequirement>,
 }
 
@@ -35,11 +36,12 @@ impl Hash for Site {
 }
 
 impl Site {
-    /// It is a provider's only if all its hosts are: anybody can name Gmail's host beside one of their own, which would then
-    /// speak for Gmail and hold its slots. Records under `.invalid` name no host: Microsoft has domains verified by one.
+    /// Creates a site. It belongs to a provider only if all hosts do. Otherwise anyone could list
+    /// their own host next to Gmail's, speak for Gmail and occupy its connection slots. Records
+    /// under `.invalid`, used by Microsoft for domain verification, are ignored for this.
     pub(crate) fn new(mut hosts: Vec<MxHost>, pacing: &Pacing) -> Site {
         hosts.sort_by(|a, b| (a.preference, &a.host).cmp(&(b.preference, &b.host)));
-        // Only the order of preferences counts, so domains that write other numbers share the site too.
+        // Normalize preferences to ranks, so that domains with different numbers share the site.
         let groups = hosts.chunk_by_mut(|a, b| a.preference == b.preference);
         for (rank, group) in (0..=u16::MAX).zip(groups) {
             group.iter_mut().for_each(|mx| mx.preference = rank);
@@ -55,7 +57,7 @@ impl Site {
         }
     }
 
-    /// What is demanded of one of its hosts.
+    /// Returns the TLS requirement for one of the site's hosts.
     pub(crate) fn demand(&self, host: &str) -> &TlsRequirement {
         let mut each = self.hosts.iter().zip(&self.demands);
         let found = each.find(|(mx, _)| mx.host == host);
@@ -67,25 +69,26 @@ impl Site {
 struct CachedSite {
     site: Arc<Site>,
     at: Instant,
-    /// No attempt has failed since, and nobody has asked for a retry.
+    /// False after a failed attempt or a manual retry, which forces a new lookup.
     is_trusted: bool,
-    /// The last lookup found no host. Mail that was routed before still has to meet the site's demands.
+    /// Whether the last lookup found no host. Mail routed earlier must still meet the site's TLS
+    /// requirements.
     is_gone: bool,
 }
 
-/// The sites of the destinations that had mail lately.
+/// Cache of the sites of recently used destinations.
 #[derive(Debug, Default)]
 pub(crate) struct SiteCache(Mutex<HashMap<Arc<str>, CachedSite>>);
 
 impl SiteCache {
-    /// Where its mail goes without a lookup.
+    /// Returns a destination's cached site, if it is fresh enough to skip the lookup.
     pub(crate) fn fresh(&self, destination: &str, now: Instant) -> Option<Arc<Site>> {
         let all = lock(&self.0);
         let found = all.get(destination)?;
         (found.is_trusted && now < found.at + CACHE_TTL).then(|| found.site.clone())
     }
 
-    /// Its next item is looked up again. Gives the site that it had.
+    /// Forces a new lookup for a destination and returns its cached site.
     pub(crate) fn invalidate(&self, destination: &str) -> Option<Arc<Site>> {
         let mut all = lock(&self.0);
         let found = all.get_mut(destination)?;
@@ -106,14 +109,15 @@ impl SiteCache {
         }
     }
 
-    /// The site that its last lookup found.
+    /// Returns the site found by a destination's last lookup.
     pub(crate) fn latest(&self, destination: &str) -> Option<Arc<Site>> {
         let all = lock(&self.0);
         let found = all.get(destination).filter(|found| !found.is_gone);
         found.map(|found| found.site.clone())
     }
 
-    /// The destination's latest site, if that is not `routed` and one of the two has demands.
+    /// Returns the destination's latest site, if it differs from `routed` and either has TLS
+    /// requirements.
     pub(crate) fn superseding(&self, destination: &str, routed: &Site) -> Option<Arc<Site>> {
         let all = lock(&self.0);
         let latest = &all.get(destination)?.site;
@@ -122,14 +126,14 @@ impl SiteCache {
             .then(|| latest.clone())
     }
 
-    /// It has no MX hosts now.
+    /// Records that a destination currently has no MX hosts.
     pub(crate) fn mark_no_hosts(&self, destination: &str) {
         if let Some(found) = lock(&self.0).get_mut(destination) {
             (found.is_trusted, found.is_gone) = (false, true);
         }
     }
 
-    /// The destinations whose site is chosen.
+    /// Returns the destinations whose site matches a predicate.
     pub(crate) fn destinations(&self, is_chosen: impl Fn(&Site) -> bool) -> Vec<Arc<str>> {
         let all = lock(&self.0);
         let chosen = all

@@ -1,4 +1,5 @@
-//! Takes suppressed recipients out of an item before it is routed, and adds those that a reply rule names.
+//! Removes suppressed recipients from an item before routing, and adds suppressions triggered by
+//! reply rules.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,10 +10,11 @@ use suppression::{RULE_ACTOR, automatic_address, clean_text, normalize_tenant, r
 
 use crate::attempt::{AttemptInfo, DeliveryItem};
 
-/// The recipients, by number, that the queue has to be asked about. For ordinary mail there are none.
+/// Returns the recipients, by number, whose suppression must be confirmed with the queue. Usually
+/// there are none.
 ///
-/// The list governs only what the tenant sends. Strangers' mail to its inbound domains passes, and so do delivery reports: a sender
-/// must learn of a failure, and nobody could be told about a suppressed report.
+/// The list applies only to the tenant's outgoing mail. Inbound mail is exempt, as are DSNs: a
+/// sender must learn of a failure, and a suppressed DSN could not be reported.
 pub(crate) fn screen(checker: &Checker, work: &mut DeliveryItem) -> Vec<(u32, Lookup)> {
     let message = work.handout.message.as_ref();
     if message.is_none_or(|message| message.is_report || !message.has_principal) {
@@ -27,13 +29,13 @@ pub(crate) fn screen(checker: &Checker, work: &mut DeliveryItem) -> Vec<(u32, Lo
     lookups
 }
 
-/// Whether the list changed for a recipient while the item waited on this node, such as for a rate
-/// limit. The item must then be handed back, so that it is screened again.
+/// Returns whether a recipient was suppressed while the item waited on this node, such as for a
+/// rate limit. The item must then be released and screened again.
 pub(crate) fn is_stale(checker: &Checker, work: &DeliveryItem) -> bool {
     !work.is_delivered_in_part() && checker.is_listed_since(&work.unlisted)
 }
 
-/// Fails the recipients that are suppressed, and defers those of which that is not known. The others stay open.
+/// Fails suppressed recipients and defers those whose status is unknown. The others stay pending.
 pub(crate) async fn apply(checker: &Checker, work: &mut DeliveryItem, lookups: Vec<(u32, Lookup)>) {
     let (numbers, lookups): (Vec<u32>, Vec<Lookup>) = lookups.into_iter().unzip();
     let statuses = checker.confirm(&lookups).await;
@@ -79,7 +81,8 @@ fn result_of(status: &Status) -> Option<v1::RecipientResult> {
     result
 }
 
-/// The entry that a reply rule with the action `Suppress` makes. Reports make none, because their recipient may be forged.
+/// Builds the suppression entry for a reply rule with the action `Suppress`. Returns `None` for
+/// DSNs, whose recipient may be forged.
 pub(crate) fn entry_for_reply_rule(
     catalog: &Catalog,
     work: &DeliveryItem,
@@ -101,7 +104,7 @@ pub(crate) fn entry_for_reply_rule(
     })
 }
 
-/// Adds it to the list. If that fails, the next refusal adds it.
+/// Adds an entry to the suppression list. If that fails, the next rejection adds it.
 pub(crate) async fn add(queue: QueueClient, entry: Entry) {
     let added = async { Table::open(&queue).await?.merge(&[entry]).await };
     if let Err(error) = added.await {

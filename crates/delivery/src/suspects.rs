@@ -1,8 +1,8 @@
-//! Finds the message that crashes this node.
+//! Identifies a message that crashes this node.
 //!
 //! A crash costs every leased item an attempt, so that count does not identify the cause. Items
-//! that have lost an attempt are therefore parsed one at a time, while a file names the current
-//! message. If the next process finds the file, it asks the queue to hold that message.
+//! that have lost an attempt are therefore parsed one at a time, while a marker file names the
+//! current message. If the next process finds the file, it asks the queue to hold that message.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -53,7 +53,8 @@ struct Activity {
 }
 
 impl Activity {
-    /// The message that a crash would be blamed on. Of several in transactions, none is.
+    /// Returns the message that a crash would be blamed on. If several are in transactions, none is
+    /// blamed.
     fn blamed(&self) -> Option<Ulid> {
         let first = self.sending.first().copied();
         let only = first.filter(|first| self.sending.iter().all(|other| other == first));
@@ -84,7 +85,8 @@ impl Drop for SendingGuard {
 }
 
 impl Suspects {
-    /// Also returns the message that the previous process crashed on, if one is known.
+    /// Opens the crash tracker. Also returns the message that the previous process crashed on, if
+    /// known.
     pub(crate) fn open(directory: &Path, instance_id: &str) -> (Arc<Suspects>, Option<Ulid>) {
         let suspects = Suspects {
             path: directory.join(MARKER_FILE),
@@ -99,8 +101,8 @@ impl Suspects {
         (Arc::new(suspects), crashed_on)
     }
 
-    /// Runs a step that parses a message. A suspect takes its turn for each poll, so a slow fetch
-    /// neither delays the other suspects nor gets the blame for a crash.
+    /// Runs a step that parses a message. A suspect holds the lock only during each poll, so a slow
+    /// fetch neither delays other suspects nor is blamed for a crash.
     pub(crate) async fn parse<T>(&self, suspect: Suspect, step: impl Future<Output = T>) -> T {
         if suspect.lost_attempts == 0 {
             return step.await;
@@ -120,7 +122,8 @@ impl Suspects {
         }
     }
 
-    /// Call it when a transaction begins, and keep the result until it ends.
+    /// Marks a suspect as being in a transaction. Keep the returned guard until the transaction
+    /// ends.
     pub(crate) fn begin_sending(self: &Arc<Self>, suspect: Suspect) -> Option<SendingGuard> {
         if suspect.lost_attempts < LOST_FOR_TRANSACTION {
             return None;
@@ -129,7 +132,7 @@ impl Suspects {
         Some(SendingGuard(self.clone(), suspect.message))
     }
 
-    /// The node is stopping. It may be killed while it drains, which is no message's fault.
+    /// Stops blaming messages, because the node may be killed while it drains.
     pub(crate) fn stop(&self) {
         self.update(|activity| activity.is_stopping = true);
     }

@@ -36,21 +36,22 @@ pub(crate) use own::ClientCertificate;
 pub use tls_client::{CaError, CertificateRejection, TlsClients};
 pub(crate) use trust::{Trust, TrustChange};
 
-/// How long a handshake may take: two round trips of an honest host, and then some.
+/// Handshake timeout. Generous for the two round trips required.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A host whose TLS fails is named in the log this often; in between only the metrics count it.
+/// Minimum interval between log lines about a host's TLS failures. Metrics count all of them.
 const HOST_LOG_INTERVAL: Duration = Duration::from_secs(30 * 60);
-/// Hosts of which that is remembered. Above it all are forgotten, which costs a line each.
+/// Maximum hosts tracked for log rate limiting. Beyond this all are cleared, which costs one log
+/// line each.
 const LOGGED_HOSTS_MAX: usize = 10_000;
 
-/// What TLS with next hops needs.
+/// Performs TLS handshakes with next hops and logs their failures.
 pub(crate) struct NextHopTls {
     pub(crate) trust: Arc<Trust>,
-    /// When a host was named in the log.
+    /// When each host was last logged.
     last_logged: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
-/// A connection under TLS, and what is said of it in results and logs.
+/// A TLS stream and its description for results and logs.
 pub(crate) type TlsConnection = (Box<TlsStream<TcpStream>>, String);
 
 impl NextHopTls {
@@ -61,10 +62,10 @@ impl NextHopTls {
         }
     }
 
-    /// What is shown to a host that knows this relay by a certificate.
+    /// Loads the client certificate for a host that authenticates this relay by certificate.
     ///
     /// # Errors
-    /// It cannot be used, as what follows the name of its Secret.
+    /// The certificate is unusable. The text is phrased to follow the Secret's name.
     pub(crate) fn client_certificate(
         &self,
         certificate: &CertificateBody,
@@ -72,10 +73,10 @@ impl NextHopTls {
         ClientCertificate::new(certificate)
     }
 
-    /// The handshake, in which this relay shows its `own` certificate if there is one.
+    /// Performs the TLS handshake, presenting the client certificate `own` if given.
     ///
     /// # Errors
-    /// Why there is none, for people.
+    /// A description of the failure.
     pub(crate) async fn handshake(
         &self,
         hop: &Hop,
@@ -101,11 +102,12 @@ impl NextHopTls {
         };
         let name = match ServerName::try_from(host.to_owned()) {
             Ok(name) => name,
-            // Only the name counts (RFC 8461 section 4.2): whoever forges an MX record also chooses its address.
+            // Only the name counts (RFC 8461 section 4.2): whoever forges an MX record also chooses
+            // its address.
             Err(_) if hop.demand == TlsRequirement::Certificate => {
                 return Err(failed("no certificate can have its name"));
             }
-            // What cannot stand in a certificate as a name is known by its address.
+            // Fall back to the IP address if the host name is not valid in a certificate.
             Err(_) => ServerName::from(hop.address.ip()),
         };
         let handshake_result = TlsConnector::from(config).connect(name.clone(), socket);
@@ -126,7 +128,7 @@ impl NextHopTls {
                 if failure.is_unsupported {
                     tls_failure::count_unsupported(&hop.host);
                 }
-                // Opportunistic TLS goes on in clear, which is said there.
+                // Opportunistic TLS falls back to plaintext, which is logged there.
                 if failure.is_persistent && hop.tls != TlsPolicy::Opportunistic {
                     let what = "TLS with a next hop must be, and fails: its mail waits";
                     self.warn_rate_limited(hop, &failure.text, what);
@@ -150,7 +152,7 @@ impl NextHopTls {
         Ok((Box::new(stream), facts))
     }
 
-    /// What a policy in the mode `testing` would have against a connection if it were enforced.
+    /// Returns how a connection would violate a `testing` policy if it were enforced.
     fn testing_mode_violation(
         &self,
         demand: &TlsRequirement,
@@ -168,29 +170,30 @@ impl NextHopTls {
         (!is_known).then_some("certificate not valid")
     }
 
-    /// For hosts that must show a certificate of their own.
+    /// Returns a connector that verifies server certificates against the trusted CAs.
     pub(crate) fn verifying_connector(&self) -> TlsConnector {
         TlsConnector::from(self.trust.for_pool().verified)
     }
 
-    /// The mail goes in clear now, because of `reason`.
+    /// Records a fallback to plaintext caused by `reason`.
     pub(crate) fn record_plaintext_fallback(&self, hop: &Hop, reason: &str) {
         metrics::counter!("postroad_delivery_clear_fallbacks_total").increment(1);
         let what = "TLS with a next hop failed: this connection is made again in clear, the next one tries TLS first";
         self.warn_rate_limited(hop, reason, what);
     }
 
-    /// A host that had TLS no longer offers it. No policy says that it must, so its mail goes in clear.
+    /// Records that a host stopped offering TLS. No policy requires it, so its mail is sent in
+    /// plaintext.
     pub(crate) fn record_downgrade(&self, hop: &Hop) {
         metrics::counter!("postroad_delivery_tls_downgrades_total").increment(1);
         let what = "a next hop that had TLS gets mail in clear: its set-up has changed, or something on the way alters its replies";
         self.warn_rate_limited(hop, "it no longer offers STARTTLS", what);
     }
 
-    /// Says in the log what is wrong with a host, unless that was said lately.
+    /// Logs a warning about a host, unless one was logged recently.
     fn warn_rate_limited(&self, hop: &Hop, reason: &str, what: &str) {
         let now = crate::clock::now();
-        // Each change is one call that does not panic half way.
+        // Ignore poisoning: no update can panic halfway.
         let mut last_logged = self
             .last_logged
             .lock()
@@ -207,14 +210,14 @@ impl NextHopTls {
     }
 }
 
-/// Describes a failed handshake with a host that nobody declared, where no advice applies.
+/// Describes a failed handshake with an unconfigured host, omitting config advice.
 pub(crate) fn describe_handshake_error(error: &std::io::Error) -> String {
     let mut failure = tls_failure::HandshakeFailure::from_io_error(error);
     failure.strip_advice();
     failure.text
 }
 
-/// What to do about STARTTLS with a host.
+/// Returns the STARTTLS mode for a host.
 pub(crate) fn starttls(hop: &Hop) -> Tls {
     match hop.tls {
         TlsPolicy::Off => Tls::Off,
@@ -223,7 +226,7 @@ pub(crate) fn starttls(hop: &Hop) -> Tls {
     }
 }
 
-/// A host that refuses this relay speaks of TLS.
+/// Returns whether a rejection's text mentions TLS.
 pub(crate) fn mentions_tls(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     ["tls", "ssl", "encrypt"]
@@ -231,7 +234,7 @@ pub(crate) fn mentions_tls(text: &str) -> bool {
         .any(|word| text.contains(word))
 }
 
-/// `TLSv1.3 TLS_AES_256_GCM_SHA384, certificate not checked`.
+/// Describes a TLS session, such as `TLSv1.3 TLS_AES_256_GCM_SHA384, certificate not checked`.
 fn session_info(connection: &rustls::ClientConnection, checked: bool) -> String {
     let version = match connection.protocol_version() {
         Some(rustls::ProtocolVersion::TLSv1_2) => "TLSv1.2",
@@ -242,7 +245,7 @@ fn session_info(connection: &rustls::ClientConnection, checked: bool) -> String 
     let suite = connection.negotiated_cipher_suite();
     let cipher = suite.and_then(|suite| suite.suite().as_str());
     let checked = if checked { "checked" } else { "not checked" };
-    // As IANA calls it.
+    // Use the IANA name.
     let cipher = cipher.unwrap_or_default().replace("TLS13_", "TLS_");
     format!("{version} {cipher}, certificate {checked}")
 }

@@ -7,16 +7,16 @@ use std::sync::{Mutex, PoisonError};
 use rustls::{AlertDescription, CertificateError, Error};
 use tls_client::CertificateRejection;
 
-/// Hosts that a metric names; the others are counted together, because each name is a series of its own.
+/// Maximum distinct hosts in the metric. Others are counted together, to limit cardinality.
 const HOSTS_NAMED_MAX: usize = 100;
 
-/// Why there is no TLS.
+/// A classified TLS handshake failure.
 pub(crate) struct HandshakeFailure {
-    /// For people.
+    /// A human-readable description.
     pub(crate) text: String,
-    /// The host has TLS, and none of its versions or ciphers is ours.
+    /// Whether the host shares no TLS version or cipher with this relay.
     pub(crate) is_unsupported: bool,
-    /// It stays so until a person changes something.
+    /// Whether the failure persists until someone changes a config or certificate.
     pub(crate) is_persistent: bool,
 }
 
@@ -42,7 +42,7 @@ impl HandshakeFailure {
                  must upgrade it"
             ),
             Some(Error::InvalidMessage(_)) => format!("what it sent is no TLS ({error})"),
-            // Our own words about a certificate, without the library's around them.
+            // Use our own certificate error text without the library's wrapper.
             Some(Error::InvalidCertificate(CertificateError::Other(other))) => {
                 CertificateRejection::from_io_error(error)
                     .map_or_else(|| other.0.to_string(), CertificateRejection::with_advice)
@@ -61,7 +61,8 @@ impl HandshakeFailure {
 }
 
 impl HandshakeFailure {
-    /// The host ended the handshake when it had seen the certificate of this relay.
+    /// Builds the failure for a host that aborted the handshake after seeing this relay's
+    /// certificate.
     pub(crate) fn client_certificate_rejected(error: &io::Error) -> HandshakeFailure {
         HandshakeFailure {
             text: format!("it does not take this relay's certificate ({error})"),
@@ -70,7 +71,7 @@ impl HandshakeFailure {
         }
     }
 
-    /// Takes out all advice, which is for hosts that somebody declared here.
+    /// Removes all advice from the text, since it only applies to configured hosts.
     pub(crate) fn strip_advice(&mut self) {
         if let Some(at) = self.text.find("; ") {
             self.text.truncate(at);
@@ -85,7 +86,7 @@ impl HandshakeFailure {
     }
 }
 
-/// Counts a host that has only TLS that we do not speak.
+/// Counts a host that supports only incompatible TLS versions or ciphers.
 pub(crate) fn count_unsupported(host: &str) {
     static NAMED: Mutex<Option<HashSet<String>>> = Mutex::new(None);
     let mut named = NAMED.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,36 +1,39 @@
-//! How many connections a next hop gets at once, learned from what happens to them. Pure.
+//! Adaptive limit on concurrent connections to a next hop. No I/O.
 //!
-//! Postfix's idea: success opens the window slowly (a full window of successes adds one connection), a connection
-//! failure closes it at once by one, and when a window's worth of failures in a row brought nothing, the next hop is dead for
-//! a while. Replies to a transaction say nothing of the next hop's capacity and do not count: a 550 for a mailbox is a
-//! success of the connection that brought it.
+//! As in Postfix, a full window of successes adds one connection and a connection failure removes
+//! one. After a window's worth of consecutive failures, the next hop is backed off from.
+//! Transaction replies say nothing about capacity: a 550 for a mailbox counts as a success of the
+//! connection.
 //!
-//! A host that serves some connections and refuses one more has told how many it allows. That is no failure: the window
-//! closes to that number at once, and one more is tried now and then, ever more seldom while it is refused.
+//! A host that serves some connections but rejects another has revealed its limit. That is not a
+//! failure. The window shrinks to that limit, and one more connection is probed with exponential
+//! backoff.
 
 use std::time::{Duration, Instant};
 
-/// Connections that a declared next hop may get at once from the start.
+/// Initial window for a configured next hop.
 const WINDOW_START: u32 = 20;
-/// The same for a stranger's hosts, as in Postfix. Until the first failure each success adds one.
+/// Initial window for MX hosts, as in Postfix. Each success adds one until the first failure.
 const WINDOW_SLOW_START: u32 = 5;
-/// Failures in a row, whatever the window, after which a next hop is dead: one host's refusals, not one unlucky route.
+/// Maximum consecutive failures before backing off, whatever the window. Enough to rule out a
+/// single unlucky route.
 const FAILURES_BEFORE_BACKOFF: u32 = 5;
-/// How long a next hop is left alone after it died the first time; doubles each further time.
+/// Initial backoff, doubled on each further outage.
 const BACKOFF_MIN: Duration = Duration::from_secs(15);
-/// The longest that a next hop is left alone: it is found again within this time once it answers.
+/// Maximum backoff. A recovered next hop is noticed within this time.
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
-/// How long no more connections are tried than a host allowed; doubles each time that one more is refused.
+/// Initial delay before probing beyond a host's observed limit. Doubles each time a probe is
+/// rejected.
 const PROBE_DELAY_MIN: Duration = Duration::from_secs(5);
-/// The longest: a limit that was raised is found within this time.
+/// Maximum probe delay. A raised limit is noticed within this time.
 const PROBE_DELAY_MAX: Duration = Duration::from_secs(600);
-/// Successes are counted in parts of a connection, so that integers do.
+/// Fixed-point scale of the window: units per connection.
 const SCALE: u32 = 1 << 10;
 
-/// One next hop's window.
+/// The adaptive connection limit of one next hop.
 #[derive(Clone, Debug)]
 pub(crate) struct ConnectionWindow {
-    /// In [`SCALE`]s of a connection; never below one whole.
+    /// The window in units of 1/[`SCALE`] connection. Never below one connection.
     size: u32,
     limit: u32,
     is_starting: bool,
@@ -39,18 +42,18 @@ pub(crate) struct ConnectionWindow {
     observed_limit: Option<ObservedLimit>,
 }
 
-/// What a host that refused one more connection has shown to allow.
+/// A host's connection limit, as observed when it rejected one more.
 #[derive(Clone, Copy, Debug)]
 struct ObservedLimit {
     connections: u32,
-    /// Until when no more are tried.
+    /// When to next probe beyond the limit.
     until: Instant,
-    /// How long that was.
+    /// The current probe delay.
     probe_delay: Duration,
 }
 
 impl ConnectionWindow {
-    /// A new next hop's window; `limit` is the most connections that settings allow (at least one is).
+    /// Creates a window. `limit` is the configured maximum, raised to at least one.
     pub(crate) fn new(limit: u32) -> ConnectionWindow {
         let limit = limit.clamp(1, u32::MAX / SCALE);
         ConnectionWindow {
@@ -63,7 +66,7 @@ impl ConnectionWindow {
         }
     }
 
-    /// The same with a slow start.
+    /// Creates a window in slow start.
     pub(crate) fn with_slow_start(limit: u32) -> ConnectionWindow {
         let window = ConnectionWindow::new(limit);
         ConnectionWindow {
@@ -78,14 +81,15 @@ impl ConnectionWindow {
         self.size / SCALE
     }
 
-    /// The same now: when it is time to try one more than a host allowed, there is room for it, whatever the others do.
+    /// Returns the connections allowed at `now`, including room for a probe beyond the observed
+    /// limit if one is due.
     pub(crate) fn connections_at(&self, now: Instant) -> u32 {
         let due = self.observed_limit.filter(|allowed| now >= allowed.until);
         let one_more = due.map_or(0, |allowed| allowed.connections + 1);
         self.connections().max(one_more.min(self.limit))
     }
 
-    /// A transaction came to its end on a live connection.
+    /// Records a transaction that completed on a working connection.
     pub(crate) fn record_success(&mut self, now: Instant) {
         self.consecutive_failures = 0;
         self.consecutive_backoffs = 0;
@@ -102,22 +106,22 @@ impl ConnectionWindow {
         self.size = grown.min(limit.min(self.limit) * SCALE);
     }
 
-    /// So many connections stand at once.
+    /// Records the number of connections established at once.
     pub(crate) fn record_established(&mut self, connections: u32, now: Instant) {
         if let Some(allowed) = &mut self.observed_limit
             && connections > allowed.connections
         {
-            // The limit is higher than it was: the next one may be tried at once.
+            // The host's limit has risen, so probe again immediately.
             (allowed.connections, allowed.until) = (connections, now);
             allowed.probe_delay = Duration::ZERO;
         }
     }
 
-    /// One more connection was refused while `others` stand or are being made.
+    /// Records that a connection was rejected while `others` are established or dialing.
     pub(crate) fn record_limit_reached(&mut self, others: u32, now: Instant) {
         let others = others.max(1);
         self.is_starting = false;
-        // Of several that are refused at once each leaves fewer others: that is one lesson.
+        // Simultaneous rejections each report fewer others, but count as one for the probe delay.
         let before = self.observed_limit.filter(|allowed| now >= allowed.until);
         let probe_delay = match (before, self.observed_limit) {
             (Some(before), _) => before.probe_delay.saturating_mul(2),
@@ -133,8 +137,8 @@ impl ConnectionWindow {
         self.size = self.size.min(others * SCALE);
     }
 
-    /// No host of the next hop could be reached. `jitter` (0 to 255) adds up to a quarter to the back-off. Says for how long
-    /// the next hop is dead, when it is.
+    /// Records that no host was reachable. Returns the backoff if one starts. `jitter` (0 to 255)
+    /// adds up to 25% jitter.
     pub(crate) fn record_failure(&mut self, jitter: u8) -> Option<Duration> {
         let cohort = self.connections().min(FAILURES_BEFORE_BACKOFF);
         self.size = self.size.saturating_sub(SCALE).max(SCALE);
@@ -142,12 +146,12 @@ impl ConnectionWindow {
         (self.consecutive_failures >= cohort).then(|| self.start_backoff(jitter))
     }
 
-    /// Nothing can be sent there now. Says for how long it is left alone.
+    /// Marks the next hop as down and returns the backoff.
     pub(crate) fn start_backoff(&mut self, jitter: u8) -> Duration {
         (self.consecutive_failures, self.is_starting) = (0, false);
-        // What was refused while it died says nothing of what it allows when it lives.
+        // Rejections during an outage say nothing about the host's real limit.
         self.observed_limit = None;
-        // The first connection after the pause is a probe: one is enough to learn that the next hop is still dead.
+        // Probe with a single connection after the backoff.
         self.size = SCALE;
         let doubled = BACKOFF_MIN.saturating_mul(1 << self.consecutive_backoffs.min(16));
         self.consecutive_backoffs = self.consecutive_backoffs.saturating_add(1);
@@ -195,12 +199,12 @@ mod tests {
     fn host_limit_is_learned_and_probed_with_backoff() {
         let mut now = Instant::now();
         let mut window = ConnectionWindow::new(20);
-        // Twenty at once, and two are welcome.
+        // Twenty connect at once and two are accepted.
         for others in (2..20).rev() {
             window.record_limit_reached(others, now);
         }
         assert_eq!(window.connections_at(now), 2);
-        // Also when the two are busy for long.
+        // The probe happens even while the two stay busy.
         assert_eq!(window.connections_at(now + PROBE_DELAY_MIN), 3);
         let mut tried = 0;
         for _ in 0..3600 * 10 {

@@ -1,4 +1,5 @@
-//! One connection's task: finds a host of the next hop, then serves the next hop's items over the connection until none comes.
+//! The task for one connection. It connects to a host of the next hop and delivers items until none
+//! is left.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,30 +38,34 @@ use outcome::AbortReason;
 pub(crate) use parts::Parts;
 use patience::ThrottleEffect;
 
-/// Connections that may be lost under one item in one attempt before it is deferred.
+/// Maximum connections an item may lose in one attempt before it is deferred.
 const LOST_CONNECTIONS_MAX: u32 = 3;
-/// A host may count a connection that has ended for a moment longer, and refuse the next one: it is tried again after this.
+/// Delay before redialing a host that rejected a connection, because it may still count one that
+/// just closed.
 const REDIAL_DELAY: Duration = Duration::from_secs(1);
 
-/// No mail is returned for what the DNS says of hosts that were looked up for it longer ago.
+/// Items that have waited longer than this are not bounced on a routing error, because their MX
+/// lookup may be stale.
 const ROUTE_MAX_AGE: Duration = Duration::from_secs(30);
-/// How long a closed connection keeps its slot, so that the host has counted it out before another node connects.
+/// How long a closed connection keeps its slot, so that the host notices the close before another
+/// node connects.
 const SLOT_RELEASE_DELAY: Duration = Duration::from_millis(20);
 
 /// How serving a connection ended.
 enum ServeOutcome {
-    /// Nothing is left to do, or the node leaves.
+    /// No work is left, or the node is shutting down.
     Done,
-    /// It had its number of messages.
+    /// The connection reached its message limit or must be replaced.
     Reconnect,
-    /// It broke; `used`: after at least one transaction, so the host may well take a new connection.
+    /// The connection broke. If `used`, it completed a transaction, so the host will probably
+    /// accept a new one.
     Broken { used: bool },
 }
 
-/// An item that one transaction did not finish, and the results if nothing more becomes of it.
+/// An unfinished item, with the results to use if it gets no further.
 type UnfinishedItem = Option<(DeliveryItem, Vec<v1::RecipientResult>)>;
 
-/// Starts a task for each connection that is wanted.
+/// Spawns a worker for each requested connection.
 pub(crate) async fn run_all(
     parts: Arc<Parts>,
     mut wanted: mpsc::UnboundedReceiver<Arc<NextHopQueue>>,
@@ -70,7 +75,7 @@ pub(crate) async fn run_all(
     }
 }
 
-/// Runs until the next hop needs this connection no more. The next hop counted it as dialing.
+/// Runs a worker until the next hop no longer needs it. The next hop already counts it as dialing.
 async fn run(parts: Arc<Parts>, next_hop: Arc<NextHopQueue>) {
     let mut worker = Worker {
         settings: parts.configured.settings(),
@@ -104,25 +109,25 @@ struct Worker {
     parts: Arc<Parts>,
     next_hop: Arc<NextHopQueue>,
     settings: DeliverySettings,
-    /// The next hop counts its connection.
+    /// Whether the next hop still counts this connection.
     counted: bool,
     dialing: bool,
-    /// An item that lost its connection, which another one may serve.
+    /// An item that lost its connection and may use another one.
     reconnect_item: UnfinishedItem,
-    /// An item whose other recipients the host wants in one more transaction.
+    /// An item whose remaining recipients need another transaction.
     next_transaction_item: UnfinishedItem,
-    /// An item that a host took for nobody, which the next one may take.
+    /// An item that the host accepted for no recipient, to be offered to the next host.
     next_host_item: UnfinishedItem,
-    /// The last host that was asked refuses this relay, at least with some recipients.
+    /// Whether the last host rejected this relay's setup for at least one recipient.
     setup_rejected: bool,
-    /// It said something of the mail itself.
+    /// Whether the last host gave a verdict on the message itself.
     message_judged: bool,
-    /// The host that was lost may do better without PIPELINING.
+    /// Whether to reconnect to the same host, for example without PIPELINING.
     retry_same_host: bool,
-    /// For the next transaction.
+    /// The send permit for the next transaction.
     send_permit: Option<SendPermit>,
     has_dialed: bool,
-    /// The host has asked for patience: this connection ends, and no other host is asked.
+    /// Whether the host is throttling. The connection then ends and no other host is tried.
     is_throttled: bool,
 }
 
@@ -148,7 +153,7 @@ impl Worker {
         };
         let mut last: Option<v1::RecipientResult> = None;
         let mut next = 0;
-        // This task ended a connection to that host just before.
+        // Whether this task just closed a connection to the current host.
         let mut ended = false;
         while let Some(hop) = route.hops.get(next) {
             self.wait_after_close().await;
@@ -195,7 +200,7 @@ impl Worker {
                 }
             }
         }
-        // Every host refused, or died under the item.
+        // Every host rejected the connection or dropped it during the item.
         let died = self.reconnect_item.as_ref();
         let died = died.and_then(|(work, results)| work.first_open(results));
         let Some(failure) = last.as_ref().or(died) else {
@@ -230,7 +235,8 @@ impl Worker {
         }
     }
 
-    /// Others serve the next hop: an item that lost its connection once is theirs, and one whose connections were one too many.
+    /// Requeues the carried item for other connections, if it lost at most one connection or the
+    /// host deferred it.
     fn requeue_for_other_connections(&mut self) {
         let theirs = |(work, results): &mut (DeliveryItem, Vec<v1::RecipientResult>)| {
             work.lost_connections <= 1 || attempt::host_deferred(results)
@@ -240,7 +246,7 @@ impl Worker {
         }
     }
 
-    /// This task may not connect any more: its item waits for the next one that may.
+    /// Requeues the carried item because this task may no longer connect.
     fn requeue_carried_item(&mut self) {
         if let Some((work, _)) = self.reconnect_item.take() {
             self.next_hop.put_back(work, now());
@@ -253,7 +259,8 @@ impl Worker {
         }
     }
 
-    /// The DNS spoke of the destinations, not of one connection: it holds for all that wait.
+    /// Applies a routing error to all waiting items, since it concerns their destinations and not
+    /// one connection.
     fn fail_unroutable(&mut self, no: &NoRoute) {
         let judged = |destination: &str| match &self.next_hop.via {
             RouteKey::Mx(domain) => self.parts.declared.soften_loop_error(domain, no.clone()),
@@ -287,8 +294,9 @@ impl Worker {
         }
     }
 
-    /// There is no session with any host: settles the item that this connection was for, or all that wait. A host that takes no session,
-    /// whatever it says, has refused the connection and not the mail, which it was not offered.
+    /// Handles failure to get a session with any host. Settles this connection's item, or all
+    /// waiting items if `all`. The results are marked as never reached, because the mail was not
+    /// offered.
     fn fail(&mut self, result: &v1::RecipientResult, all: bool, pause: Option<Pause>) {
         if let Some(pause) = &pause {
             self.announce_backoff(pause);
@@ -317,7 +325,8 @@ impl Worker {
         }
     }
 
-    /// It goes back with the reason. What waits for a smart host is tried again when that takes mail.
+    /// Settles an item with its failure. Mail for a smart host is retried as soon as that accepts
+    /// mail again.
     fn settle_unsent(&self, work: DeliveryItem, results: Vec<v1::RecipientResult>) {
         match self.next_hop.via {
             RouteKey::SmartHosts(_) => self.next_hop.track_unattempted(&work),
@@ -327,7 +336,7 @@ impl Worker {
         self.parts.outcomes.finish(work, results, None);
     }
 
-    /// The attempt has come to these results.
+    /// Ends an item's attempt with these results.
     fn end_attempt(
         &self,
         work: DeliveryItem,
@@ -347,13 +356,13 @@ impl Worker {
         self.parts.outcomes.finish(work, results, hop);
     }
 
-    /// No item waits for a connection.
+    /// Returns whether no item is waiting for a connection.
     fn is_idle(&self) -> bool {
         self.next_hop.is_empty() && self.reconnect_item.is_none()
     }
 
-    /// The next hop is left alone for what became of some items. That says nothing of the others, and may name whose they are: those that
-    /// wait go back to the queue untried, as what comes during the pause does.
+    /// Starts a backoff caused by other items' results and returns the waiting items unattempted.
+    /// They do not get those results, which do not apply to them and may identify other senders.
     fn back_off_and_release(&mut self, pause: &Pause) {
         self.announce_backoff(pause);
         for work in self.next_hop.drain() {
@@ -363,7 +372,7 @@ impl Worker {
         }
     }
 
-    /// The next hop is left alone: the queue hears of it.
+    /// Logs a backoff and reports it to the queue.
     fn announce_backoff(&self, pause: &Pause) {
         let reason = self.parts.configured.log_addresses().redact(&pause.text);
         tracing::warn!(site = %self.next_hop.via, pause = ?pause.duration, %reason, "the next hop is left alone for a while");
@@ -378,7 +387,7 @@ impl Worker {
         }
     }
 
-    /// One transaction for one item. `Some(used)`: the connection is over.
+    /// Runs one transaction for an item. Returns `Some(used)` if the connection has ended.
     async fn transact(
         &mut self,
         connection: &mut Connection,
@@ -463,7 +472,8 @@ impl Worker {
                     return self.finish_transaction(connection, used).await;
                 }
                 Event::Broken(_) | Event::Closed | Event::StartTls => {
-                    // The session says what became of a transaction before it ends; this is for a defect in it.
+                    // The session always reports an outcome before it ends, so this only handles a
+                    // bug in it.
                     let results = work.results_for_all(
                         &at(connection).deferred("4.4.2", "the session ended without an outcome"),
                     );
@@ -474,7 +484,8 @@ impl Worker {
         }
     }
 
-    /// Its CA bundles or its login have changed, or its token has ended.
+    /// Returns whether the connection's CA bundles or credentials have changed, or its token has
+    /// expired.
     fn is_outdated(&self, connection: &Connection) -> bool {
         let login = connection.login.as_ref();
         login.is_some_and(|login| !self.parts.logins.is_current(login))
@@ -489,7 +500,8 @@ impl Worker {
         }
     }
 
-    /// The next hop counts this task's connection no more, and starts another one where items wait that nobody else will take.
+    /// Removes this task from the next hop's connection count, starting a replacement if items
+    /// would be left waiting.
     fn deregister(&mut self) {
         if std::mem::take(&mut self.counted) && self.next_hop.connection_ended(self.dialing, now())
         {
@@ -498,7 +510,7 @@ impl Worker {
     }
 }
 
-/// Ends a session in order.
+/// Sends QUIT and waits for the connection to close.
 async fn quit(mut connection: Connection) {
     connection.answer(Answer::Quit);
     while !matches!(connection.next(std::future::pending()).await, Event::Closed) {}

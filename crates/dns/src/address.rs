@@ -1,4 +1,4 @@
-//! The address of a name server, as people write it in flags and in resolv.conf.
+//! Parses name server addresses from flags and `resolv.conf`.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
@@ -6,11 +6,11 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 /// Port of DNS (RFC 1035 section 4.2).
 pub(crate) const DNS_PORT: u16 = 53;
 
-/// Reads `192.0.2.1`, `192.0.2.1:5353`, `2001:db8::1`, `[2001:db8::1]:5353`, `fe80::1%eth0` or `localhost`. The port is 53 where none
-/// is written.
+/// Parses `192.0.2.1`, `192.0.2.1:5353`, `2001:db8::1`, `[2001:db8::1]:5353`, `fe80::1%eth0` or
+/// `localhost`. The default port is 53.
 ///
 /// # Errors
-/// The text says what to write instead.
+/// Returns a message that describes the expected format.
 pub fn parse_server(text: &str) -> Result<SocketAddr, String> {
     let text = text.trim();
     let wrong = || {
@@ -27,7 +27,7 @@ pub fn parse_server(text: &str) -> Result<SocketAddr, String> {
                 port.strip_prefix(':').or(port.is_empty().then_some("53")),
             )
         }
-        // More colons than one are an IPv6 address without a port.
+        // More than one colon means an IPv6 address without a port.
         None => match text.split_once(':') {
             Some((host, port)) if !port.contains(':') => (host, Some(port)),
             _ => (text, Some("53")),
@@ -60,7 +60,7 @@ pub fn parse_server(text: &str) -> Result<SocketAddr, String> {
     }
 }
 
-/// The number of a network interface, from its name or itself.
+/// Returns the index of a network interface, given its name or index.
 fn interface(scope: &str) -> Result<u32, String> {
     if let Ok(number) = scope.parse() {
         return Ok(number);

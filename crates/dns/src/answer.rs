@@ -1,4 +1,4 @@
-//! What the DNS can say, in the words of RFC 5321 section 5.1. Pure.
+//! Results of MX and address lookups (RFC 5321 section 5.1). No I/O.
 
 use std::net::IpAddr;
 
@@ -13,10 +13,11 @@ pub struct MxHost {
     pub host: String,
 }
 
-/// What the DNS says of a domain's mail.
+/// The result of an MX lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MxAnswer {
-    /// The MX hosts, lowest preference first; never empty. Shuffle equal preferences with [`order_by_preference`].
+    /// The MX hosts, lowest preference first; never empty. Shuffle equal preferences with
+    /// [`order_by_preference`].
     Hosts(Vec<MxHost>),
     /// The domain takes no mail (a null MX, RFC 7505).
     Null,
@@ -24,13 +25,13 @@ pub enum MxAnswer {
     NoMx,
     /// The domain does not exist.
     NoDomain,
-    /// No answer was to be had; the text says why. Says nothing about the domain.
+    /// The lookup failed for the given reason. Implies nothing about the domain.
     TempFail(String),
 }
 
 impl MxAnswer {
-    /// Makes an answer of the records (preference, host) found. A host that is not "." beside a null MX wins:
-    /// RFC 7505 section 3 forbids the mixture, and delivering is the safer reading.
+    /// Builds an answer from (preference, host) records. Real hosts take precedence over a null MX:
+    /// RFC 7505 section 3 forbids mixing them, and delivering is safer.
     pub fn from_records(records: impl IntoIterator<Item = (u16, String)>) -> MxAnswer {
         let mut null = false;
         let mut hosts = Vec::new();
@@ -52,21 +53,21 @@ impl MxAnswer {
     }
 }
 
-/// What the DNS says of a host's addresses.
+/// The result of an address lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AddressAnswer {
-    /// At least one address, IPv4 and IPv6 in turn.
+    /// At least one address, alternating between IPv4 and IPv6.
     Found(Vec<IpAddr>),
     /// The name exists without an address.
     NoAddress,
     /// The name does not exist.
     NoDomain,
-    /// No answer was to be had; the text says why.
+    /// The lookup failed for the given reason.
     TempFail(String),
 }
 
-/// Shuffles hosts of equal preference and leaves the preferences in order: "the sender-SMTP MUST randomize them to
-/// spread the load" (RFC 5321 section 5.1).
+/// Shuffles hosts of equal preference and leaves the preferences in order: "the sender-SMTP MUST
+/// randomize them to spread the load" (RFC 5321 section 5.1).
 pub fn order_by_preference(hosts: &mut [MxHost], random: &mut impl rand::Rng) {
     hosts.sort_by_key(|host| host.preference);
     for group in hosts.chunk_by_mut(|a, b| a.preference == b.preference) {
@@ -76,7 +77,8 @@ pub fn order_by_preference(hosts: &mut [MxHost], random: &mut impl rand::Rng) {
     }
 }
 
-/// One of each family in turn, IPv4 first, so that a family without a route costs one attempt and not all of them.
+/// Alternates IPv4 and IPv6 addresses, IPv4 first, so that an unroutable family does not use up all
+/// attempts.
 pub fn interleave(v4: Vec<IpAddr>, v6: Vec<IpAddr>) -> Vec<IpAddr> {
     let mut out = Vec::with_capacity(v4.len() + v6.len());
     let (mut v4, mut v6) = (v4.into_iter(), v6.into_iter());

@@ -1,7 +1,8 @@
-//! What the servers of a zone say themselves, each of them: a record that one of two servers has not got yet is not there for
-//! half of the world.
+//! Queries every authoritative server of a zone, to check that a record has propagated to all of
+//! them.
 //!
-//! A server that gives no answer, or none that it stands for, says nothing of the record: [`TxtAnswer::TempFail`].
+//! A missing or non-authoritative response implies nothing about the record and yields
+//! [`TxtAnswer::TempFail`].
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,30 +17,30 @@ use crate::network::Network;
 use crate::records::Dnssec;
 use crate::{AddressAnswer, Error, name as names, system_settings};
 
-/// Servers of one zone that are asked; the root has 13, and no zone needs more.
+/// Maximum servers queried per zone. The root has 13, and no zone needs more.
 const SERVERS_MAX: usize = 13;
-/// Addresses of one server that are tried until one answers.
+/// Maximum addresses tried per server.
 const ADDRESSES_MAX: usize = 4;
 /// Maximum length of a CNAME chain.
 const ALIASES_MAX: u8 = 8;
 
-/// What was said of the TXT records of a name.
+/// The result of a TXT lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxtAnswer {
-    /// They are there.
+    /// The records exist.
     Found {
-        /// The text of each, its strings joined as RFC 6376 section 3.6.2.2 wants it.
+        /// The text of each record, with its strings concatenated (RFC 6376 section 3.6.2.2).
         texts: Vec<String>,
         /// Time to live, seconds.
         ttl: u32,
     },
-    /// There is none, or not even the name.
+    /// The name has no TXT record, or does not exist.
     Missing,
-    /// No answer that counts was to be had; the text says why. Says nothing of the records.
+    /// The lookup failed for the given reason. Implies nothing about the records.
     TempFail(String),
 }
 
-/// Asks the servers of zones. Nothing is remembered: who asks wants to know how it is now.
+/// Queries authoritative name servers directly, without caching.
 #[derive(Debug)]
 pub struct AuthoritativeResolver {
     network: Network,
@@ -48,7 +49,7 @@ pub struct AuthoritativeResolver {
 }
 
 impl AuthoritativeResolver {
-    /// Finds servers by the name servers of `/etc/resolv.conf`.
+    /// Uses the resolvers of `/etc/resolv.conf` to find authoritative servers.
     pub fn system() -> AuthoritativeResolver {
         AuthoritativeResolver {
             network: Network::from_system(system_settings(), false),
@@ -57,10 +58,10 @@ impl AuthoritativeResolver {
         }
     }
 
-    /// Finds servers by these resolvers.
+    /// Uses these resolvers to find authoritative servers.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if `servers` is empty.
     pub fn with_name_servers(servers: &[SocketAddr]) -> Result<AuthoritativeResolver, Error> {
         if servers.is_empty() {
             return Err(Error::NoServer);
@@ -72,7 +73,7 @@ impl AuthoritativeResolver {
         })
     }
 
-    /// The servers of zones are at another port: in tests.
+    /// Overrides the port of authoritative servers, for tests.
     pub fn at_port(mut self, port: u16) -> AuthoritativeResolver {
         self.port = port;
         self
@@ -85,14 +86,14 @@ impl AuthoritativeResolver {
         self
     }
 
-    /// The TXT records of a name (A-labels, without final dot) as the resolvers have them, which may be as old as their time
-    /// to live.
+    /// Looks up the TXT records of `name` (A-labels, no trailing dot) through the resolvers, whose
+    /// answer may be stale by up to its TTL.
     pub async fn txt_by_resolver(&self, name: &str) -> TxtAnswer {
         self.network.txt(name).await
     }
 
-    /// The TXT records of a name at every server of its zone, each with its server's name. Never empty: when it cannot be
-    /// found out which servers there are, that is the one answer.
+    /// Returns each authoritative server's name and its TXT answer for `name`. Never empty: if the
+    /// servers cannot be determined, that failure is the only entry.
     pub async fn txt(&self, name: &str) -> Vec<(String, TxtAnswer)> {
         match names::parse(name) {
             Some(name) => self.follow(&name, &mut { ALIASES_MAX }).await,
@@ -127,7 +128,8 @@ impl AuthoritativeResolver {
         answers
     }
 
-    /// Names of the servers of the zone that a name is in: the nearest name upwards that has any.
+    /// Returns the name servers of the zone that contains `name`, from the closest enclosing name
+    /// with NS records.
     async fn servers(&self, name: &Name) -> Result<Vec<Name>, String> {
         let mut apex = name.clone();
         while !apex.is_root() {
@@ -141,7 +143,7 @@ impl AuthoritativeResolver {
                         })
                         .take(SERVERS_MAX)
                         .collect();
-                    // None of its own: an alias, whose servers are those of the zone above.
+                    // No NS records of its own means an alias, so continue with the parent.
                     if !servers.is_empty() {
                         return Ok(servers);
                     }
@@ -156,7 +158,7 @@ impl AuthoritativeResolver {
         Err(format!("no servers of {name} are known"))
     }
 
-    /// Asks all servers at once.
+    /// Queries all servers concurrently.
     async fn ask_all(&self, servers: Vec<Name>, name: &Name) -> Vec<(String, ServerAnswer)> {
         let mut tasks = JoinSet::new();
         let mut responses: Vec<(String, ServerAnswer)> = Vec::new();
@@ -201,7 +203,7 @@ impl AuthoritativeResolver {
             });
         }
         while let Some(one) = tasks.join_next().await {
-            // A task that panicked is a bug; the server then said nothing.
+            // A panicked task is a bug; its server is omitted from the result.
             responses.extend(one.ok());
         }
         responses.sort_by(|a, b| a.0.cmp(&b.0));
@@ -209,15 +211,15 @@ impl AuthoritativeResolver {
     }
 }
 
-/// What one server said.
+/// One authoritative server's response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ServerAnswer {
     Answer(TxtAnswer),
-    /// The name is another one's alias, of which this server says nothing.
+    /// The name is a CNAME, and the response has no records for its target.
     Alias(Name),
 }
 
-/// What an answer means: only what the server stands for counts.
+/// Interprets a response. Only authoritative responses count.
 fn interpret_response(message: &Message, name: &Name) -> ServerAnswer {
     let none = |reason: String| ServerAnswer::Answer(TxtAnswer::TempFail(reason));
     match message.metadata.response_code {

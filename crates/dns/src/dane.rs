@@ -1,4 +1,5 @@
-//! What DANE asks for, with the verdict of a validating resolver (RFC 7672 section 2). Nothing is validated here.
+//! DNS lookups for DANE (RFC 7672 section 2). Relies on a validating resolver; DNSSEC is not
+//! validated here.
 
 use std::net::IpAddr;
 use std::pin::pin;
@@ -10,30 +11,30 @@ use crate::{
     interleave, name,
 };
 
-/// What the DNS says of the certificates of a host.
+/// The result of looking up a host's TLSA records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HostTlsa {
     /// There are TLSA records, and they are validated.
     Secure {
-        /// The TLSA base domain: the name for SNI, and the first that a certificate may have.
+        /// The TLSA base domain, used for SNI and as the primary name to match in the certificate.
         base: String,
-        /// Never empty; it may be that none is usable.
+        /// The records. Never empty, but possibly all unusable.
         records: Vec<Tlsa>,
     },
-    /// It is validated that there are none.
+    /// DNSSEC proves that there are no TLSA records.
     Absent,
     /// The addresses of the host or its TLSA records are not signed: DANE does not apply.
     Insecure,
-    /// No answer, or one that failed validation: no mail goes to this host (RFC 7672 section 2.1.2).
+    /// The lookup or validation failed, so no mail may go to this host (RFC 7672 section 2.1.2).
     TempFail(String),
 }
 
 impl Resolver {
-    /// What [`Resolver::mx`] says, and whether it is secure.
+    /// Like [`Resolver::mx`], with the DNSSEC status.
     pub async fn validated_mx(&self, domain: &str) -> Validated<MxAnswer> {
         let found = self.records(domain, Type::Mx, Dnssec::Asked).await;
         if found.answer == Answer::NoDomain {
-            // Some servers say that of every question but the one for addresses.
+            // Some servers return NXDOMAIN for every type except addresses.
             match self.published_addresses(domain).await.answer {
                 AddressAnswer::Found(_) => return found.map(|_| MxAnswer::NoMx),
                 AddressAnswer::TempFail(reason) => {
@@ -55,7 +56,8 @@ impl Resolver {
         })
     }
 
-    /// What [`Resolver::addresses`] says, and whether it is secure. What the hosts file says never is.
+    /// Like [`Resolver::addresses`], with the DNSSEC status. Entries from the hosts file are never
+    /// secure.
     pub async fn validated_addresses(&self, host: &str) -> Validated<AddressAnswer> {
         if let Source::Network(network) = &self.source {
             let settings = current_network(network).system().settings();
@@ -93,14 +95,15 @@ impl Resolver {
         })
     }
 
-    /// The TLSA records that count for a TCP port of a host, which may be an alias.
+    /// Looks up the TLSA records for a TCP port of `host`, which may be an alias.
     pub async fn host_tlsa(&self, host: &str, port: u16) -> HostTlsa {
         let bases = match self.tlsa_bases(host).await {
             Ok(bases) => bases,
             Err(reason) => return HostTlsa::TempFail(reason),
         };
         let mut none = HostTlsa::Insecure;
-        // RFC 7672 section 2.2.3: the first base with secure records counts. An alias of the TLSA name changes no base.
+        // RFC 7672 section 2.2.3: the first base with secure records counts. An alias of the TLSA
+        // name changes no base.
         for base in bases {
             let found = self.tlsa(&format!("_{port}._tcp.{base}")).await;
             none = match (found.answer, found.secure) {
@@ -113,7 +116,8 @@ impl Resolver {
         none
     }
 
-    /// RFC 7672 section 2.2.2. Servers of unsigned zones often fail on TLSA, so they are not asked for it.
+    /// Returns the candidate TLSA base domains (RFC 7672 section 2.2.2). Unsigned zones are
+    /// skipped, because their servers often fail on TLSA queries.
     async fn tlsa_bases(&self, host: &str) -> Result<Vec<String>, String> {
         let own = host.trim_end_matches('.').to_ascii_lowercase();
         let addresses = self.validated_addresses(host).await;
@@ -124,7 +128,7 @@ impl Resolver {
             (None, true) => vec![own],
             (None, false) => Vec::new(),
             (Some(expanded), true) => vec![expanded, own],
-            // The alias itself may be signed, although what it leads to is not.
+            // The CNAME itself may be signed even if its target is not.
             (Some(_), false) => {
                 let alias = self.records(host, Type::Cname, Dnssec::Asked).await;
                 match (alias.answer, alias.secure) {
@@ -137,7 +141,8 @@ impl Resolver {
     }
 }
 
-/// One family's failure neither hides the other's addresses nor makes them insecure.
+/// Merges the A and AAAA results. One family's failure neither hides the other's addresses nor
+/// makes them insecure.
 fn merge_families(
     v4: Validated<Answer<RecordValue>>,
     v6: Validated<Answer<RecordValue>>,

@@ -1,4 +1,5 @@
-//! One question to one server: over UDP, and over TCP when the answer is too long for it (RFC 1035 section 4.2).
+//! Sends one query to one server over UDP, falling back to TCP on truncation (RFC 1035 section
+//! 4.2).
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -12,43 +13,43 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::records::Dnssec;
 
-/// How long a server of a zone is waited for.
+/// Timeout for a query to an authoritative server.
 const ZONE_TIMEOUT: Duration = Duration::from_secs(3);
-/// UDP loses packets: the question is sent again after this long, and the answer to either counts.
+/// UDP retransmission interval. A response to any transmission is accepted.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(1500);
-/// A firewall that bars TCP says nothing; the same question then goes with EDNS.
+/// Timeout for TCP, which firewalls may drop silently. The query is then retried with EDNS.
 const TCP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Octets of an answer over UDP that EDNS makes room for: what passes every path in one piece (DNS flag day 2020).
+/// Advertised EDNS payload size in bytes, chosen to avoid fragmentation (DNS flag day 2020).
 const EDNS_PAYLOAD_BYTES: u16 = 1232;
-/// Octets of a packet that is read; none is asked for that comes near.
+/// Receive buffer size in bytes, well above any requested payload size.
 const PACKET_BYTES: usize = 4096;
-/// Bits of the third octet of a header: this is an answer; it was cut.
+/// The QR (response) and TC (truncated) bits in the third header byte.
 const FLAG_RESPONSE: u8 = 0x80;
 const FLAG_TRUNCATED: u8 = 0x02;
 
-/// What is asked.
+/// A DNS query with its flags.
 #[derive(Clone, Debug)]
 pub(crate) struct Question {
     /// Name and type.
     pub(crate) query: Query,
-    /// The server shall find out; else it is asked for what it has itself.
+    /// Whether recursion is desired.
     pub(crate) recursive: bool,
-    /// Whether the server shall say that it validated the answer.
+    /// Whether to request the DNSSEC validation status.
     pub(crate) dnssec: Dnssec,
 }
 
-/// What a packet is to a question.
+/// How a received packet relates to the query.
 enum Packet {
     Answer(Message),
-    /// An answer that did not fit; what is left of it may not even be readable.
+    /// A truncated response, which may not be parsable.
     Cut,
-    /// Not sent by whom was asked, or to another question.
+    /// Not a response to this query.
     Unrelated,
 }
 
 impl Question {
-    /// What a server of a zone says, whatever it is; the text says why it said nothing. It is asked with EDNS, and without where
-    /// it does not know that, or keeps silent.
+    /// Queries an authoritative server and returns its response, whatever the code. Retries without
+    /// EDNS if the server rejects EDNS or does not respond.
     pub(crate) async fn ask_authoritative(&self, server: SocketAddr) -> Result<Message, String> {
         let knows_no_edns = |answer: &Message| {
             let code = answer.metadata.response_code;
@@ -63,7 +64,8 @@ impl Question {
         }
     }
 
-    /// What the server says, whatever it is; the text says why it said nothing.
+    /// Queries `server` and returns its response, whatever the code. The error describes why there
+    /// was none.
     pub(crate) async fn ask(
         &self,
         server: SocketAddr,
@@ -106,7 +108,8 @@ impl Question {
         let mut message = Message::query();
         message.metadata.id = rand::rng().random();
         message.metadata.recursion_desired = self.recursive;
-        // RFC 6840 section 5.7: this asks for the verdict without the signatures, and needs no EDNS.
+        // RFC 6840 section 5.7: the AD bit requests the validation status without signatures, and
+        // needs no EDNS.
         message.metadata.authentic_data = self.dnssec == Dnssec::Asked;
         message.add_query(self.query.clone());
         if edns {
@@ -118,7 +121,7 @@ impl Question {
     }
 }
 
-/// `None`: the answer is too long.
+/// Sends the query over UDP. Returns `None` if the response is truncated.
 async fn by_udp(server: SocketAddr, question: &Message) -> io::Result<Option<Message>> {
     let own: SocketAddr = match server {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -126,7 +129,7 @@ async fn by_udp(server: SocketAddr, question: &Message) -> io::Result<Option<Mes
     };
     let bytes = question.to_vec().map_err(io::Error::other)?;
     let socket = UdpSocket::bind(own).await?;
-    // Connected: nobody else's packets come in.
+    // Connect the socket, so that packets from other sources are dropped.
     socket.connect(server).await?;
     let mut packet = vec![0; PACKET_BYTES];
     loop {
@@ -172,7 +175,8 @@ fn read(bytes: &[u8], question: &Message) -> io::Result<Packet> {
     let answer = Message::from_vec(bytes).map_err(|error| {
         io::Error::other(format!("gives an answer that cannot be read ({error})"))
     })?;
-    // A server that cannot read the question may leave it out (RFC 1035 section 4.1.1, format error).
+    // A server that cannot parse the query may omit it from the response (RFC 1035 section 4.1.1,
+    // format error).
     Ok(
         match answer.queries.is_empty() || answer.queries == question.queries {
             true => Packet::Answer(answer),

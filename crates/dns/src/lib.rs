@@ -1,16 +1,18 @@
-//! One resolver for the whole project: MX, addresses and other records, a cache with bounded times to live, and a scripted double.
+//! The project's DNS resolver: MX, address and other lookups, a cache with bounded TTLs, and a
+//! scripted test double.
 //!
-//! What is deliberately absent: routing. This crate says what the DNS says; what mail makes of it stands in
-//! `delivery::route`. A failure to get an answer (SERVFAIL, REFUSED, a timeout, a validation failure) is always
-//! [`MxAnswer::TempFail`] or [`AddressAnswer::TempFail`], never "there is no such domain": mail is bounced on the
-//! latter and only deferred on the former.
+//! Routing decisions are made in `delivery::route`, not here. A failed lookup (SERVFAIL, REFUSED,
+//! timeout, validation failure) is always [`MxAnswer::TempFail`] or [`AddressAnswer::TempFail`],
+//! never "no such domain", because the former defers mail and the latter bounces it.
 //!
-//! Records of one type come as an [`Answer`], which tells the same cases apart. For DANE an answer is [`Validated`]: it says
-//! whether the name servers, which must validate DNSSEC themselves, found it secure.
+//! Lookups of a single record type return an [`Answer`], with the same distinction. For DANE,
+//! [`Validated`] reports whether the name servers, which must validate DNSSEC themselves, found the
+//! answer secure.
 //!
-//! [`AuthoritativeResolver`] asks the servers of a zone themselves, for who must know whether a record is published everywhere.
+//! [`AuthoritativeResolver`] queries a zone's authoritative servers directly, to check that a
+//! record is published everywhere.
 //!
-//! The types to know are [`Resolver`], [`MxAnswer`] and, in tests, [`Scripted`].
+//! The main types are [`Resolver`], [`MxAnswer`] and, in tests, [`Scripted`].
 
 mod address;
 mod answer;
@@ -41,7 +43,7 @@ pub use network::{
 pub use records::{Answer, Tlsa, Validated, reversed};
 pub use scripted::Scripted;
 
-/// Why a resolver could not be made. Lookups have no errors of their own: a failure is one of the answers.
+/// Error from creating a resolver. Lookup failures are variants of the answer types instead.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An empty list of name servers.
@@ -49,7 +51,7 @@ pub enum Error {
     NoServer,
 }
 
-/// Answers the questions of mail to the DNS. Cheap to clone; all clones share one cache.
+/// A caching DNS resolver. Cheap to clone; all clones share one cache.
 #[derive(Clone, Debug)]
 pub struct Resolver {
     source: Source,
@@ -72,14 +74,15 @@ fn current_network(network: &RwLock<Arc<network::Network>>) -> Arc<network::Netw
     network.clone()
 }
 
-/// The settings of this machine.
+/// Loads this machine's resolver settings.
 fn system_settings() -> Arc<system::SystemSettings> {
     let (resolv_conf, hosts) = (Path::new("/etc/resolv.conf"), Path::new("/etc/hosts"));
     Arc::new(system::SystemSettings::new(resolv_conf, hosts))
 }
 
 impl Resolver {
-    /// Asks the name servers of `/etc/resolv.conf`, and others when that file changes.
+    /// Creates a resolver that uses the name servers of `/etc/resolv.conf` and follows changes to
+    /// that file.
     pub fn system() -> Resolver {
         let network = network::Network::from_system(system_settings(), true);
         Resolver {
@@ -87,7 +90,7 @@ impl Resolver {
         }
     }
 
-    /// The same with other files than those in `/etc`: in tests.
+    /// Creates a resolver that reads the given files instead of those in `/etc`, for tests.
     pub fn with_files(resolv_conf: &Path, hosts: &Path) -> Resolver {
         let system = Arc::new(system::SystemSettings::new(resolv_conf, hosts));
         Resolver {
@@ -95,10 +98,10 @@ impl Resolver {
         }
     }
 
-    /// Asks these name servers and no others, over UDP and, for long answers, TCP.
+    /// Creates a resolver that uses only these name servers, over UDP and, for long responses, TCP.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if `servers` is empty.
     pub fn with_name_servers(servers: &[SocketAddr]) -> Result<Resolver, Error> {
         if servers.is_empty() {
             return Err(Error::NoServer);
@@ -109,8 +112,9 @@ impl Resolver {
         })
     }
 
-    /// From now on this resolver and all its clones ask these name servers, and those of the system only for declared hosts that
-    /// these do not know; none: those of the system. Nothing for a script.
+    /// Switches this resolver and its clones to `servers`. The system's servers remain a fallback
+    /// for configured hosts only. An empty list restores the system's servers. Has no effect on a
+    /// scripted resolver.
     pub fn use_name_servers(&self, servers: &[SocketAddr]) {
         let Source::Network(network) = &self.source else {
             return;
@@ -126,14 +130,16 @@ impl Resolver {
         *network.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
     }
 
-    /// Answers from a script and sends no packet. Give an `Arc` to change the answers later.
+    /// Creates a resolver that answers from a script, without network access. Pass an `Arc` to
+    /// change the answers later.
     pub fn scripted(script: impl Into<Arc<Scripted>>) -> Resolver {
         Resolver {
             source: Source::Scripted(script.into()),
         }
     }
 
-    /// Who takes the mail of `domain` (an A-label without final dot; RFC 5321 section 5.1).
+    /// Looks up the mail hosts of `domain`, given as A-labels without a trailing dot (RFC 5321
+    /// section 5.1).
     pub async fn mx(&self, domain: &str) -> MxAnswer {
         match &self.source {
             Source::Network(network) => current_network(network).mx(domain).await,
@@ -141,7 +147,7 @@ impl Resolver {
         }
     }
 
-    /// The addresses of `host`, which is a complete name, IPv4 and IPv6 in turn.
+    /// Looks up the addresses of the fully qualified `host`, alternating between IPv4 and IPv6.
     pub async fn addresses(&self, host: &str) -> AddressAnswer {
         match &self.source {
             Source::Network(network) => current_network(network).addresses(host).await,
@@ -149,11 +155,12 @@ impl Resolver {
         }
     }
 
-    /// The addresses of a host that somebody declared, IPv4 and IPv6 in turn. It is found as this system finds hosts: in
-    /// `/etc/hosts`, by the search list and `ndots` of `/etc/resolv.conf`; with a final dot as it stands.
+    /// Resolves a configured host like the system resolver: through `/etc/hosts`, then the search
+    /// list and `ndots` of `/etc/resolv.conf`. A trailing dot disables the search list. Addresses
+    /// alternate between IPv4 and IPv6.
     ///
     /// # Errors
-    /// The text says where it was looked for and what came of it.
+    /// Returns a message that lists the names tried and their results.
     pub async fn resolve_configured_host(&self, host: &str) -> Result<Vec<IpAddr>, String> {
         match &self.source {
             Source::Network(network) => {

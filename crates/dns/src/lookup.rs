@@ -1,4 +1,4 @@
-//! Records of complete names: from the cache or the name servers, behind aliases, and addresses of both families.
+//! Cached lookups of fully qualified names, with CNAME following and dual-stack addresses.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,40 +14,41 @@ use crate::records::Dnssec;
 use crate::servers::{Failure, FailureKind, Servers};
 use crate::{interleave, name, published};
 
-/// Aliases (CNAME) that are followed one after another.
+/// Maximum length of a CNAME chain.
 pub(crate) const ALIASES_MAX: usize = 8;
-/// How much longer IPv6 addresses are waited for when the IPv4 ones are there: some zones never answer that question.
+/// How long to wait for AAAA records once the A records have arrived. Some zones never answer AAAA
+/// queries.
 pub(crate) const IPV6_EXTRA_WAIT: Duration = Duration::from_millis(300);
-/// For so long such a name is not asked for IPv6 addresses again.
+/// How long to skip AAAA queries for a name after one failed or was slow.
 const IPV6_BACKOFF: Duration = Duration::from_secs(300);
-/// Names that are remembered for it; those beyond are waited for each time.
+/// Maximum names in AAAA backoff. Further names incur the wait every time.
 const IPV6_BACKOFF_NAMES_MAX: usize = 10_000;
 
-/// Why there is no record.
+/// Why a lookup returned no records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LookupMiss {
-    /// The name is there, and none of that kind.
+    /// The name exists but has no records of this type.
     Records,
-    /// There is no such name.
+    /// The name does not exist.
     Name,
-    /// No answer.
+    /// The lookup failed.
     Failed(Failure),
 }
 
-/// Name servers and what they said.
+/// A set of name servers with their response caches.
 #[derive(Debug)]
 pub(crate) struct Lookup {
     pub(crate) servers: Servers,
     cache: Option<ResponseCache>,
     pub(crate) published: published::Cache,
-    /// Names whose IPv6 addresses nobody says, and until when they are not asked for.
+    /// Names whose AAAA queries go unanswered, with the end of their backoff.
     without_ipv6: Mutex<HashMap<Name, Instant>>,
 }
 
-/// What an answer has of a name.
+/// What a response contains for the queried name.
 pub(crate) enum ResponseContent {
     Records(Vec<Record>),
-    /// It is another name's alias, of which the answer says nothing.
+    /// The name is a CNAME, and the response has no records for its target.
     Alias(Name),
     Nothing(LookupMiss),
 }
@@ -62,7 +63,7 @@ impl Lookup {
         }
     }
 
-    /// The records of a name, or of the one that it is an alias of; never empty.
+    /// Returns the records of `name`, following CNAMEs. The list is never empty.
     pub(crate) async fn records(
         &self,
         name: &Name,
@@ -90,7 +91,7 @@ impl Lookup {
             None => {
                 let answer = self.servers.ask(query, Dnssec::Ignored).await;
                 let mut answer = answer.map_err(LookupMiss::Failed)?;
-                // A server may leave the question out; the cache looks at it.
+                // The cache needs the question section, which a server may omit.
                 answer.queries = vec![query.clone()];
                 let answer = DnsResponse::from_message(answer).map_err(NetError::from);
                 let answer =
@@ -104,7 +105,8 @@ impl Lookup {
         answer.map_err(|error| missing(&error))
     }
 
-    /// The addresses of a complete name, IPv4 and IPv6 in turn; never empty.
+    /// Returns the addresses of a fully qualified name, alternating between IPv4 and IPv6. The list
+    /// is never empty.
     pub(crate) async fn addresses(self: &Arc<Self>, host: &str) -> Result<Vec<IpAddr>, LookupMiss> {
         if name::is_localhost(host) {
             return Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
@@ -112,7 +114,7 @@ impl Lookup {
         let Some(name) = name::parse(host) else {
             return Err(LookupMiss::Name);
         };
-        // A task of its own: an answer that comes late is in the cache for the next time.
+        // Use a separate task, so that a late response still reaches the cache.
         let v6 = (!self.is_in_ipv6_backoff(&name)).then(|| {
             let (lookup, name) = (self.clone(), name.clone());
             tokio::spawn(async move { lookup.ipv6(&name).await })
@@ -124,7 +126,7 @@ impl Lookup {
             Some(mut task) => {
                 let limit = match v4.is_ok() {
                     true => IPV6_EXTRA_WAIT,
-                    // It ends by itself.
+                    // The query has its own timeout.
                     false => Duration::MAX,
                 };
                 match tokio::time::timeout(limit, &mut task).await {
@@ -165,7 +167,7 @@ impl Lookup {
     }
 
     fn ipv6_backoffs(&self) -> MutexGuard<'_, HashMap<Name, Instant>> {
-        // A plain map: a panic elsewhere cannot leave it half changed.
+        // Poisoning is harmless: a panic cannot leave the map inconsistent.
         self.without_ipv6
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -188,7 +190,8 @@ impl Lookup {
     }
 }
 
-/// Only an answer that says so is taken for "does not exist"; everything else is no answer.
+/// Classifies an error. Only NXDOMAIN or an empty NOERROR response proves absence; anything else is
+/// a failed lookup.
 fn missing(error: &NetError) -> LookupMiss {
     let failure = |text: String| LookupMiss::Failed(Failure::new(FailureKind::Refused, text));
     match error {
@@ -228,7 +231,8 @@ pub(crate) fn interpret_response(answer: &Message, query: &Query) -> ResponseCon
     }
 }
 
-/// One family's failure does not hide the other's addresses; without any, a failure outweighs "there is none".
+/// Merges the A and AAAA results. One family's failure does not hide the other's addresses. Without
+/// addresses, a failure takes precedence over absence.
 fn merge_families(
     v4: Result<Vec<IpAddr>, LookupMiss>,
     v6: Result<Vec<IpAddr>, LookupMiss>,

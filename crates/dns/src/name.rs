@@ -1,10 +1,11 @@
-//! Names from their text. Any octet may stand in a label (RFC 1035 section 3.1), and zones use that: an MX record may name
-//! `mx_1.example` or `-mx.example`, and the name is looked up as it stands.
+//! Parses DNS names. A label may contain any byte (RFC 1035 section 3.1), and MX records do name
+//! hosts such as `mx_1.example` or `-mx.example`, so names are looked up unchanged.
 
 use hickory_resolver::proto::rr::Name;
 
-/// A complete name from its text, with or without final dot. A backslash stands before a character that is not what it seems, or
-/// before three octal digits of an octet: as the library writes names. `None`: no name can be that long or have an empty label.
+/// Parses a fully qualified name, with or without a trailing dot. A backslash escapes one character
+/// or introduces three octal digits, as the DNS library writes names. Returns `None` for an
+/// overlong name or an empty label.
 pub(crate) fn parse(text: &str) -> Option<Name> {
     let mut labels = vec![Vec::new()];
     let mut bytes = text.bytes();
@@ -32,7 +33,8 @@ pub(crate) fn parse(text: &str) -> Option<Name> {
     Name::from_labels(labels).ok()
 }
 
-/// This machine itself, which no name server is asked for.
+/// Returns whether `name` is `localhost` or a subdomain of it. Such names are never sent to a name
+/// server.
 pub(crate) fn is_localhost(name: &str) -> bool {
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     name == "localhost" || name.ends_with(".localhost")

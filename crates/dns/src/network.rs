@@ -1,4 +1,5 @@
-//! The DNS over the network: what is asked of whom, in the words of this crate's answers.
+//! The network-backed resolver: selects name servers and converts their responses to this crate's
+//! answer types.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -13,31 +14,34 @@ use crate::servers::{ATTEMPTS, FailureKind, Servers, TIMEOUT};
 use crate::system::{Settings, SystemSettings};
 use crate::{AddressAnswer, MxAnswer, TxtAnswer, name};
 
-/// An answer is kept at least this long, whatever its time to live: a zone with TTL 0 would else be asked for every item.
+/// Minimum cache time of a positive answer. Otherwise a zone with TTL 0 would be queried for every
+/// queue item.
 pub const POSITIVE_TTL_MIN: Duration = Duration::from_secs(5);
-/// An answer is kept at most this long: a moved mail host is found within the hour.
+/// Maximum cache time of a positive answer, so that a moved mail host is found within an hour.
 pub const POSITIVE_TTL_MAX: Duration = Duration::from_secs(3600);
-/// "No such name" is kept at least this long, so that a dead domain's mail does not ask at every item.
+/// Minimum cache time of a negative answer, so that a dead domain is not queried for every queue
+/// item.
 pub const NEGATIVE_TTL_MIN: Duration = Duration::from_secs(5);
-/// "No such name" is kept at most this long: mail bounces on it, and a new domain must not wait.
+/// Maximum cache time of a negative answer. Kept short because it bounces mail, even for a newly
+/// created domain.
 pub const NEGATIVE_TTL_MAX: Duration = Duration::from_secs(300);
-/// Answers in the cache: MX and both address families of about ten thousand domains.
+/// Cache capacity: the MX, A and AAAA answers of about ten thousand domains.
 pub const CACHE_ENTRIES_MAX: u64 = 32 * 1024;
 
-/// Name servers that are asked about the world, and what this system knows of its surroundings.
+/// A resolver backend that combines name servers with the system's hosts file and search list.
 #[derive(Debug)]
 pub(crate) struct Network {
     system: Arc<SystemSettings>,
-    /// They are those of the system, and change with it.
+    /// Whether the name servers come from `resolv.conf` and follow its changes.
     follows_system: bool,
     cached: bool,
     current: RwLock<(Arc<Settings>, Arc<Lookup>)>,
-    /// Who knows the names of these surroundings, where others are asked about the world.
+    /// The system resolver, used for local names when explicit name servers are configured.
     local: Option<Arc<Network>>,
 }
 
 impl Network {
-    /// Asks the name servers of the system.
+    /// Creates a backend that uses the system's name servers.
     pub(crate) fn from_system(system: Arc<SystemSettings>, cached: bool) -> Network {
         let settings = system.settings();
         let lookup = Arc::new(lookup_from_settings(&settings, cached));
@@ -50,7 +54,7 @@ impl Network {
         }
     }
 
-    /// Asks these, and those of `local` for declared hosts that these do not know.
+    /// Creates a backend that uses `servers`, with `local` as the fallback for configured hosts.
     pub(crate) fn with_name_servers(
         system: Arc<SystemSettings>,
         servers: &[SocketAddr],
@@ -80,7 +84,7 @@ impl Network {
                 return now.1.clone();
             }
         }
-        // With a cache of its own: another network may say other things.
+        // Start with an empty cache, because another network may give different answers.
         let lookup = Arc::new(lookup_from_settings(&settings, self.cached));
         tracing::info!(servers = %lookup.servers, "the system's resolver settings changed");
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = (settings, lookup.clone());
@@ -96,7 +100,7 @@ impl Network {
                 }))
             }
             Err(LookupMiss::Records) => MxAnswer::NoMx,
-            // Some servers say that of every question but the one for addresses.
+            // Some servers return NXDOMAIN for every type except addresses.
             Err(LookupMiss::Name) => match self.lookup().addresses(domain).await {
                 Ok(_) => MxAnswer::NoMx,
                 Err(LookupMiss::Failed(failure)) => {
@@ -110,7 +114,7 @@ impl Network {
         }
     }
 
-    /// Of a name that is complete.
+    /// Looks up the addresses of a fully qualified name, checking the hosts file first.
     pub(crate) async fn addresses(&self, host: &str) -> AddressAnswer {
         if let Some(known) = self.system.settings().hosts.addresses(host) {
             return AddressAnswer::Found(known);
@@ -125,8 +129,8 @@ impl Network {
         }
     }
 
-    /// The addresses of a host that somebody declared, found as the system finds hosts: in the hosts file, by the search list, as it
-    /// stands. The text says where it was looked for.
+    /// Resolves a configured host like the system resolver: through the hosts file, the search list
+    /// and the name itself. The error lists the names tried.
     pub(crate) async fn resolve_configured_host(&self, host: &str) -> Result<Vec<IpAddr>, String> {
         let settings = self.system.settings();
         if let Some(known) = settings.hosts.addresses(host) {
@@ -134,7 +138,7 @@ impl Network {
         }
         let (mut unknown, mut failed) = (Vec::new(), Vec::new());
         for candidate in settings.conf.candidates(host) {
-            // Domains to search come from the system, and its name servers know them.
+            // Search domains come from the system, so use its name servers for them.
             let networks = match (&self.local, candidate.searched) {
                 (Some(local), true) => vec![&**local],
                 (Some(local), false) => vec![self, &**local],
@@ -155,7 +159,8 @@ impl Network {
                     }
                 }
             }
-            // A server that is away is so for the next name too, and would have known this one.
+            // An unreachable server would fail for the next name too, and might have known this
+            // one.
             if silent {
                 break;
             }
@@ -188,13 +193,14 @@ impl Network {
         TxtAnswer::Found { texts, ttl }
     }
 
-    /// Of a name that is complete: example.com.cluster.local is another domain than example.com.
+    /// Looks up a fully qualified name without the search list, because `example.com.cluster.local`
+    /// is not `example.com`.
     async fn records_of(&self, text: &str, kind: RecordType) -> Result<Vec<Record>, LookupMiss> {
         let name = name::parse(text).ok_or(LookupMiss::Name)?;
         self.records(&name, kind).await
     }
 
-    /// Of a name that is complete.
+    /// Looks up the records of a fully qualified name.
     pub(crate) async fn records(
         &self,
         name: &Name,

@@ -1,7 +1,8 @@
-//! Records of one type from the name servers, and the part of the cache that keeps them.
+//! Lookups of a single record type, with a separate cache.
 //!
-//! Strangers choose the names that are asked for here, and how large the answers are. So this part is bounded in octets, and
-//! pushes out nothing that routing needs. It also keeps the AD bit of answers without records, which the library's cache drops.
+//! Untrusted senders choose these names and the size of the answers, so the cache is bounded in
+//! bytes and never evicts routing data. It also keeps the AD bit of negative answers, which the
+//! library's cache drops.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,13 +16,14 @@ use crate::network::{NEGATIVE_TTL_MAX, NEGATIVE_TTL_MIN, POSITIVE_TTL_MAX, POSIT
 use crate::records::{Dnssec, RecordValue, Type};
 use crate::{Answer, MxHost, Tlsa, Validated, name};
 
-/// Octets of answers in one of the two generations: the SPF, DKIM and DMARC records of some five thousand domains.
+/// Capacity of each of the two cache generations in bytes: the SPF, DKIM and DMARC records of about
+/// five thousand domains.
 const GENERATION_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 type Key = (String, Type, Dnssec);
 type Resolved = Validated<Answer<RecordValue>>;
 
-/// Answers until their time is over. When the young generation is full it takes the place of the old one.
+/// A two-generation TTL cache. When the young generation is full, it replaces the old one.
 #[derive(Debug, Default)]
 pub(crate) struct Cache(Mutex<Generations>);
 
@@ -34,7 +36,7 @@ struct Generations {
 
 impl Cache {
     fn lock(&self) -> MutexGuard<'_, Generations> {
-        // Plain maps: a panic elsewhere cannot leave them half changed.
+        // Poisoning is harmless: a panic cannot leave the maps inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -58,7 +60,7 @@ impl Cache {
     }
 }
 
-/// About what an answer takes in a map that is half full.
+/// Estimates the memory used by an entry in a half-full map.
 fn bytes(resolved: &Resolved) -> usize {
     let of_record = |data: &RecordValue| match data {
         RecordValue::Text(octets) | RecordValue::Tlsa(Tlsa { data: octets, .. }) => octets.len(),
@@ -76,7 +78,7 @@ fn bytes(resolved: &Resolved) -> usize {
 }
 
 impl Lookup {
-    /// The records of a complete name, or of the one that it is an alias of.
+    /// Looks up the records of a fully qualified name, following CNAMEs.
     pub(crate) async fn published(&self, text: &str, kind: Type, dnssec: Dnssec) -> Resolved {
         let key = (text.to_ascii_lowercase(), kind, dnssec);
         if let Some(known) = self.published.get(&key, Instant::now()) {
@@ -86,7 +88,8 @@ impl Lookup {
             return Validated::insecure(Answer::NoDomain);
         };
         let kind = record_type(kind);
-        // Boxed: most questions end in the cache, and callers hold several of these futures.
+        // Boxed to keep the future small: most lookups hit the cache, and callers hold several at
+        // once.
         match Box::pin(self.follow(&name, kind, dnssec)).await {
             Ok((resolved, ttl)) => {
                 let until = Instant::now() + ttl;
@@ -99,7 +102,7 @@ impl Lookup {
         }
     }
 
-    /// The answer, and how long it may be kept.
+    /// Queries the name servers, following CNAMEs. Returns the answer and its cache TTL.
     async fn follow(
         &self,
         name: &Name,

@@ -1,24 +1,24 @@
-//! Records of one type, as they are published: what SPF, DKIM, DMARC and MTA-STS ask for.
+//! Raw lookups of a single record type, used by SPF, DKIM, DMARC and MTA-STS.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use crate::{MxHost, Resolver, Source, current_network};
 
-/// What the DNS says of one type of record at one name, or at the name that it is an alias of.
+/// The result of looking up one record type, after following CNAMEs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer<T> {
     /// The records; never empty.
     Found(Vec<T>),
     /// The name exists without records of this type.
     NoRecords,
-    /// The name does not exist, or cannot be one.
+    /// The name does not exist or is invalid.
     NoDomain,
-    /// No answer was to be had; the text says why. Says nothing about the name.
+    /// The lookup failed for the given reason. Implies nothing about the name.
     TempFail(String),
 }
 
 impl<T> Answer<T> {
-    /// Keeps the records that `convert` makes something of.
+    /// Converts the records, dropping those for which `convert` returns `None`.
     pub(crate) fn filter_map<U>(self, convert: impl FnMut(T) -> Option<U>) -> Answer<U> {
         match self {
             Answer::Found(records) => Answer::from_records(records.into_iter().filter_map(convert)),
@@ -28,7 +28,7 @@ impl<T> Answer<T> {
         }
     }
 
-    /// These records of a name that exists.
+    /// Builds an answer from the possibly empty records of an existing name.
     pub(crate) fn from_records(records: impl IntoIterator<Item = T>) -> Answer<T> {
         let records: Vec<T> = records.into_iter().collect();
         match records.is_empty() {
@@ -38,15 +38,16 @@ impl<T> Answer<T> {
     }
 }
 
-/// An answer, and what a validating resolver says of it.
+/// An answer with its DNSSEC status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Validated<T> {
-    /// What the DNS says.
+    /// The lookup result.
     pub answer: T,
-    /// The resolver validated it, and each alias on the way (the AD bit, RFC 4035 section 3.2.3). That there are no records can be
-    /// secure too; a failure never is. It is worth as much as the path to the resolver.
+    /// Whether the resolver validated the answer and every CNAME leading to it (the AD bit,
+    /// RFC 4035 section 3.2.3). Negative answers can be secure; failures cannot. Only as
+    /// trustworthy as the path to the resolver.
     pub secure: bool,
-    /// Where the aliases end, if the name is one: lower case, without final dot.
+    /// The final CNAME target if the name is an alias, in lower case and without a trailing dot.
     pub expanded: Option<String>,
 }
 
@@ -68,20 +69,20 @@ impl<T> Validated<T> {
     }
 }
 
-/// A TLSA record (RFC 6698 section 2.1), whether or not its numbers mean anything.
+/// A TLSA record (RFC 6698 section 2.1). Its parameters are not validated.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Tlsa {
-    /// What the data stands for: 2 a trust anchor, 3 the server's own certificate.
+    /// Certificate usage: 2 for a trust anchor, 3 for the server's own certificate.
     pub usage: u8,
     /// 0: the whole certificate; 1: its public key.
     pub selector: u8,
-    /// 0: as it is; 1: its SHA-256; 2: its SHA-512.
+    /// Matching type: 0 for an exact match, 1 for SHA-256, 2 for SHA-512.
     pub matching: u8,
-    /// What the certificate is compared with.
+    /// The certificate association data.
     pub data: Vec<u8>,
 }
 
-/// The types that are asked for.
+/// The supported record types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Type {
     Txt,
@@ -93,7 +94,7 @@ pub(crate) enum Type {
     Tlsa,
 }
 
-/// One record of any of them.
+/// The data of one record of any supported type.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RecordValue {
     Text(Vec<u8>),
@@ -103,14 +104,15 @@ pub(crate) enum RecordValue {
     Tlsa(Tlsa),
 }
 
-/// Whether the resolver is asked to say what it validated.
+/// Whether to request the DNSSEC validation status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Dnssec {
     Ignored,
     Asked,
 }
 
-/// The labels of an address in the order of the reverse tree, without a zone: `1.2.0.192`, or 32 nibbles (RFC 5782 section 2).
+/// The labels of an address in the order of the reverse tree, without a zone: `1.2.0.192`, or 32
+/// nibbles (RFC 5782 section 2).
 pub fn reversed(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => {
@@ -125,7 +127,7 @@ pub fn reversed(address: IpAddr) -> String {
     }
 }
 
-/// Where the PTR records of an address are.
+/// Returns the reverse DNS name of an address.
 pub(crate) fn reverse_name(address: IpAddr) -> String {
     let address = address.to_canonical();
     let zone = if address.is_ipv4() { "in-addr" } else { "ip6" };
@@ -133,7 +135,7 @@ pub(crate) fn reverse_name(address: IpAddr) -> String {
 }
 
 impl Resolver {
-    /// The TXT records of a complete name, the strings of each one joined.
+    /// Looks up the TXT records of a fully qualified name, concatenating the strings of each.
     pub async fn txt(&self, name: &str) -> Answer<Vec<u8>> {
         let answer = self.plain(name, Type::Txt).await;
         answer.filter_map(|data| match data {
@@ -142,7 +144,7 @@ impl Resolver {
         })
     }
 
-    /// The A records of a complete name; the hosts file has no say.
+    /// Looks up the A records of a fully qualified name, ignoring the hosts file.
     pub async fn ipv4(&self, name: &str) -> Answer<Ipv4Addr> {
         let answer = self.plain(name, Type::A).await;
         answer.filter_map(|data| match data {
@@ -151,7 +153,7 @@ impl Resolver {
         })
     }
 
-    /// The AAAA records of a complete name; the hosts file has no say.
+    /// Looks up the AAAA records of a fully qualified name, ignoring the hosts file.
     pub async fn ipv6(&self, name: &str) -> Answer<Ipv6Addr> {
         let answer = self.plain(name, Type::Aaaa).await;
         answer.filter_map(|data| match data {
@@ -160,7 +162,7 @@ impl Resolver {
         })
     }
 
-    /// The names that the reverse tree has for an address: lower case, without final dot.
+    /// Looks up the PTR names of an address, in lower case and without a trailing dot.
     pub async fn ptr(&self, address: IpAddr) -> Answer<String> {
         let answer = self.plain(&reverse_name(address), Type::Ptr).await;
         answer.filter_map(|data| match data {
@@ -169,7 +171,7 @@ impl Resolver {
         })
     }
 
-    /// The MX records of a complete name, all of them and in any order. The host of a null MX is empty.
+    /// Looks up all MX records of a fully qualified name, unordered. A null MX has an empty host.
     pub async fn mx_records(&self, name: &str) -> Answer<MxHost> {
         let answer = self.plain(name, Type::Mx).await;
         answer.filter_map(|data| match data {

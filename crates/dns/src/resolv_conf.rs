@@ -1,4 +1,4 @@
-//! What `/etc/resolv.conf` and `/etc/hosts` say, as the system's own resolver understands them. Pure.
+//! Parses `/etc/resolv.conf` and `/etc/hosts` like the system resolver. No I/O.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -13,33 +13,33 @@ const NDOTS_MAX: usize = 15;
 const TIMEOUT_MAX: u64 = 30;
 const ATTEMPTS_MAX: u32 = 5;
 
-/// How names are found here.
+/// The settings from `resolv.conf`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ResolvConf {
-    /// In the order to ask them.
+    /// Name servers, in query order.
     pub(crate) servers: Vec<SocketAddr>,
-    /// Domains in which a short name is looked for.
+    /// Search domains for short names.
     pub(crate) search: Vec<String>,
-    /// A name with so many dots is tried as it stands first.
+    /// Names with at least this many dots are tried without the search list first.
     pub(crate) ndots: usize,
-    /// How long a server is waited for.
+    /// Timeout per server.
     pub(crate) timeout: Duration,
-    /// How often all are asked.
+    /// Number of rounds over all servers.
     pub(crate) attempts: u32,
 }
 
-/// A complete name to look up for a host.
+/// A fully qualified name to try for a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Candidate {
-    /// Without final dot.
+    /// The name, without a trailing dot.
     pub(crate) name: String,
-    /// It was made with a domain of the search list.
+    /// Whether the name was built from the search list.
     pub(crate) searched: bool,
 }
 
 impl ResolvConf {
-    /// Reads the file's text. `hostname`: what this machine is called, whose domain is searched where none is named. Gives the lines
-    /// that cannot be used, too, each with the reason.
+    /// Parses the file's text. `hostname` is this machine's host name, whose domain is the default
+    /// search domain. Also returns an error message for each unusable line.
     pub(crate) fn parse(text: &str, hostname: &str) -> (ResolvConf, Vec<String>) {
         let mut errors = Vec::new();
         let mut conf = ResolvConf {
@@ -67,7 +67,7 @@ impl ResolvConf {
                     Ok(server) => conf.servers.push(server),
                     Err(text) => errors.push(text),
                 },
-                // The last line of the two counts.
+                // The last `search` or `domain` line wins.
                 "search" | "domain" => {
                     conf.search = words
                         .map(normalize_domain)
@@ -100,7 +100,7 @@ impl ResolvConf {
         }
     }
 
-    /// The names to look up for a host, in this order. One with a final dot is complete.
+    /// Returns the names to try for `host`, in order. A trailing dot disables the search list.
     pub(crate) fn candidates(&self, host: &str) -> Vec<Candidate> {
         let bare = host.strip_suffix('.').unwrap_or(host);
         let as_it_stands = Candidate {
@@ -133,7 +133,7 @@ fn normalize_domain(domain: &str) -> String {
 pub(crate) struct Hosts(HashMap<String, Vec<IpAddr>>);
 
 impl Hosts {
-    /// Reads the file's text; a line without an address says nothing.
+    /// Parses a hosts file, ignoring lines without an address.
     pub(crate) fn parse(text: &str) -> Hosts {
         let mut names: HashMap<String, Vec<IpAddr>> = HashMap::new();
         for line in lines(text) {
@@ -153,7 +153,7 @@ impl Hosts {
         Hosts(names)
     }
 
-    /// The addresses of a name, IPv4 and IPv6 in turn.
+    /// Returns the addresses of `host`, alternating between IPv4 and IPv6.
     pub(crate) fn addresses(&self, host: &str) -> Option<Vec<IpAddr>> {
         let known = self.0.get(&normalize_domain(host))?;
         let (v4, v6) = known.iter().partition(|ip| ip.is_ipv4());
@@ -161,7 +161,7 @@ impl Hosts {
     }
 }
 
-/// Lines as any editor ends them.
+/// Splits text at LF or CR, skipping a BOM.
 fn lines(text: &str) -> impl Iterator<Item = &str> {
     text.trim_start_matches('\u{feff}').split(['\n', '\r'])
 }

@@ -1,5 +1,5 @@
-//! A double of the DNS: answers are set, no packet is sent. Part of the library so that other crates' tests use the
-//! same type as production.
+//! An in-memory DNS test double. It is part of the library so that other crates' tests use the
+//! production resolver type.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -9,8 +9,8 @@ use crate::lookup::ALIASES_MAX;
 use crate::records::{RecordValue, Type, reverse_name};
 use crate::{AddressAnswer, Answer, MxAnswer, MxHost, Tlsa, Validated};
 
-/// Answers by name. What was never set does not exist ([`MxAnswer::NoDomain`]); a name with addresses and no MX
-/// answer has no MX. Answers may be changed while a resolver uses them.
+/// Scripted DNS answers by name. Unknown names do not exist ([`MxAnswer::NoDomain`]), and a name
+/// with only addresses has no MX. Answers can be changed while a resolver uses them.
 #[derive(Debug, Default)]
 pub struct Scripted {
     state: Mutex<ScriptState>,
@@ -28,7 +28,7 @@ struct ScriptState {
 }
 
 impl Scripted {
-    /// A DNS without names.
+    /// Creates an empty script.
     pub fn new() -> Scripted {
         Scripted::default()
     }
@@ -52,12 +52,12 @@ impl Scripted {
         self
     }
 
-    /// Sets what is answered for a domain's MX from now on.
+    /// Sets the answer to MX lookups of `domain`.
     pub fn set_mx(&self, domain: &str, answer: MxAnswer) {
         self.lock().mx.insert(canonical(domain), answer);
     }
 
-    /// Sets what is answered for a host's addresses from now on.
+    /// Sets the answer to address lookups of `host`.
     pub fn set_addresses(&self, host: &str, answer: AddressAnswer) {
         self.lock().addresses.insert(canonical(host), answer);
     }
@@ -88,25 +88,25 @@ impl Scripted {
         self
     }
 
-    /// Adds that this name and all below it are signed.
+    /// Marks `zone` and its subdomains as DNSSEC-signed.
     pub fn with_secure(self, zone: &str) -> Scripted {
         self.set_secure(zone, true);
         self
     }
 
-    /// Sets what is answered for a name's TXT records from now on.
+    /// Sets the answer to TXT lookups of `name`.
     pub fn set_txt(&self, name: &str, answer: Answer<Vec<u8>>) {
         let answer = answer.filter_map(|text| Some(RecordValue::Text(text)));
         self.set(name, Type::Txt, answer);
     }
 
-    /// Sets what is answered for an address's PTR records from now on.
+    /// Sets the answer to PTR lookups of `address`.
     pub fn set_ptr(&self, address: IpAddr, answer: Answer<String>) {
         let answer = answer.filter_map(|name| Some(RecordValue::Name(canonical(&name))));
         self.set(&reverse_name(address), Type::Ptr, answer);
     }
 
-    /// Sets what is answered for a name's TLSA records from now on.
+    /// Sets the answer to TLSA lookups of `name`.
     pub fn set_tlsa(&self, name: &str, answer: Answer<Tlsa>) {
         let answer = answer.filter_map(|record| Some(RecordValue::Tlsa(record)));
         self.set(name, Type::Tlsa, answer);
@@ -118,12 +118,13 @@ impl Scripted {
         state.aliases.insert(canonical(name), canonical(target));
     }
 
-    /// Sets whether answers for this name and all below it are secure. The longest match counts; without one they are not.
+    /// Sets whether answers for `zone` and its subdomains are secure. The longest match wins, and
+    /// the default is insecure.
     pub fn set_secure(&self, zone: &str, secure: bool) {
         self.lock().secure.insert(canonical(zone), secure);
     }
 
-    /// Sets whether there is no answer for the types that are not set for this name.
+    /// Sets whether lookups of `name` fail for record types that have no scripted answer.
     pub fn set_failing(&self, name: &str, failing: bool) {
         match failing {
             true => self.lock().failing.insert(canonical(name)),
@@ -179,7 +180,7 @@ impl Scripted {
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, ScriptState> {
-        // The state is a plain map: a panic elsewhere cannot leave it half changed.
+        // Poisoning is harmless: a panic cannot leave the maps inconsistent.
         self.state
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner)
@@ -187,7 +188,7 @@ impl Scripted {
 }
 
 impl ScriptState {
-    /// Counts a question, and gives the name at which the aliases end.
+    /// Counts a query and returns the final CNAME target of `name`.
     fn ask(&mut self, name: &str) -> Validated<String> {
         self.questions += 1;
         let mut end = Validated::insecure(canonical(name));
@@ -209,7 +210,7 @@ impl ScriptState {
         zones.find_map(|zone| self.secure.get(zone)) == Some(&true)
     }
 
-    /// What was set for this type.
+    /// Returns the scripted answer for this name and type.
     fn get(&self, name: &str, kind: Type) -> Option<Answer<RecordValue>> {
         Some(match kind {
             Type::A | Type::Aaaa => match self.addresses.get(name)?.clone() {
@@ -241,7 +242,8 @@ impl ScriptState {
         })
     }
 
-    /// The answer for a type that is not set, at a name where the aliases end or were given up.
+    /// Returns the default answer for an unscripted type. `name` is where CNAME following ended or
+    /// gave up.
     fn default_answer(&self, name: &str) -> Answer<RecordValue> {
         if self.aliases.contains_key(name) {
             Answer::TempFail(format!("{name} is an alias in a circle"))

@@ -1,8 +1,8 @@
-//! Name servers, asked one after another in the order given. What is no answer (silence, SERVFAIL, REFUSED) goes on to the next
-//! one; no two are asked at once, so no race decides what exists.
+//! Queries name servers sequentially in the configured order, failing over on timeout, SERVFAIL or
+//! REFUSED. Queries never run in parallel, so a race cannot decide whether a name exists.
 //!
-//! They are asked without EDNS, as by most systems' own resolvers: what mail asks for fits into 512 octets, rarely needs TCP, and
-//! a server that does not know EDNS costs nothing.
+//! Like most system resolvers, this does not use EDNS. Mail lookups usually fit in 512 bytes and
+//! rarely need TCP, and servers without EDNS support cause no delay.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -16,25 +16,26 @@ use crate::address::DNS_PORT;
 use crate::exchange::Question;
 use crate::records::Dnssec;
 
-/// How long one server is waited for, unless resolv.conf says otherwise: a resolver may need some seconds to find out.
+/// Default timeout per server. A recursive resolver may need a few seconds.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(4);
-/// Times that all servers are asked, unless resolv.conf says otherwise.
+/// Default number of rounds over all servers.
 pub(crate) const ATTEMPTS: u32 = 2;
-/// One question, over all servers and attempts.
+/// Total timeout of a query, over all servers and attempts.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A server that kept silent is asked after the others for so long: else each question would wait for it first.
+/// How long an unresponsive server is queried last, so that not every query waits for it.
 const SERVER_BACKOFF: Duration = Duration::from_secs(30);
-/// "No such name" of a later server is not believed before an earlier one has failed for so long: they may know different names,
-/// and a name server that is started again must not cost mail.
+/// How long an earlier server must have been failing before NXDOMAIN from a later one is trusted.
+/// The servers may know different names, and a restart must not bounce mail.
 const DOWN_AFTER: Duration = Duration::from_secs(15 * 60);
-/// Times that it must have failed meanwhile. Mail that waits for a name asks five times in the first quarter of an hour.
+/// Minimum number of failures within that period. Deferred mail retries five times in its first 15
+/// minutes.
 const DOWN_AFTER_FAILURES: u32 = 4;
-/// Failures that are closer together are one.
+/// Failures closer together than this count as one.
 const FAILURE_MERGE_WINDOW: Duration = Duration::from_secs(30);
-/// Failures that are further apart have nothing to do with each other. Mail that waits for a name asks every hour at least.
+/// Failures further apart than this start a new streak. Deferred mail retries at least hourly.
 const FAILURE_STREAK_GAP_MAX: Duration = Duration::from_secs(2 * 60 * 60);
 
-/// See the module.
+/// An ordered list of name servers with failover.
 #[derive(Debug)]
 pub(crate) struct Servers {
     all: Vec<Server>,
@@ -50,15 +51,15 @@ struct Server {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct ServerHealth {
-    /// When it last answered anything.
+    /// When the server last sent any response.
     last_response: Option<Instant>,
-    /// None of its last answers was of use.
+    /// The current streak of failures, if any.
     failing: Option<FailureStreak>,
-    /// It kept silent: until then the others come first.
+    /// End of the backoff after a timeout. Until then the server is queried last.
     backoff_until: Option<Instant>,
 }
 
-/// Failures in a row.
+/// A streak of consecutive failures.
 #[derive(Clone, Copy, Debug)]
 struct FailureStreak {
     since: Instant,
@@ -67,7 +68,7 @@ struct FailureStreak {
 }
 
 impl FailureStreak {
-    /// One more, after those `before`.
+    /// Returns the streak after another failure at `now`.
     fn after(before: Option<FailureStreak>, now: Instant) -> FailureStreak {
         let begins = FailureStreak {
             since: now,
@@ -86,7 +87,7 @@ impl FailureStreak {
         }
     }
 
-    /// Whether the server is out of order, and not only one of its answers was.
+    /// Returns whether the server has failed for long enough to count as down.
     fn is_lasting(self, now: Instant) -> bool {
         self.times >= DOWN_AFTER_FAILURES
             && now.saturating_duration_since(self.since) >= DOWN_AFTER
@@ -94,7 +95,7 @@ impl FailureStreak {
     }
 }
 
-/// Why there is no answer that counts.
+/// Why a query got no usable response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Failure {
     pub(crate) kind: FailureKind,
@@ -105,9 +106,9 @@ pub(crate) struct Failure {
 pub(crate) enum FailureKind {
     /// No server answered at all.
     Silent,
-    /// A server answered that it cannot or will not find out.
+    /// A server responded with an error, such as SERVFAIL or REFUSED.
     Refused,
-    /// One says that there is no such name, and one before it gave no answer.
+    /// A server returned NXDOMAIN, but an earlier server failed.
     UnconfirmedNxDomain,
 }
 
@@ -124,7 +125,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// A server as it is written: its port only where it is another one than usual.
+/// Formats a server address, omitting the default port.
 struct DisplayAddress(SocketAddr);
 
 impl fmt::Display for DisplayAddress {
@@ -159,14 +160,14 @@ impl Servers {
         }
     }
 
-    /// The first answer that counts: records, or that there are none.
+    /// Returns the first usable response, positive or negative.
     pub(crate) async fn ask(&self, query: &Query, dnssec: Dnssec) -> Result<Message, Failure> {
         let question = Question {
             query: query.clone(),
             recursive: true,
             dnssec,
         };
-        // By place, what the server said last instead of an answer, and whether it said anything.
+        // The last error of each server, by index.
         let mut failed: Vec<Option<ServerError>> = vec![None; self.all.len()];
         let asked = tokio::time::timeout(QUERY_TIMEOUT, self.ask_all(&question, &mut failed)).await;
         if let Ok(Some(answer)) = asked {
@@ -207,7 +208,7 @@ impl Servers {
         None
     }
 
-    /// Places in the order to ask: as given, but those that rest come last.
+    /// Returns server indexes in query order: as configured, with servers in backoff last.
     fn order(&self) -> Vec<usize> {
         let now = Instant::now();
         let mut places: Vec<usize> = (0..self.all.len()).collect();
@@ -220,7 +221,7 @@ impl Servers {
         places
     }
 
-    /// Why "no such name" of the server at this place does not count yet.
+    /// Returns a failure if NXDOMAIN from the server at index `index` cannot be trusted yet.
     fn unconfirmed_nxdomain(
         &self,
         index: usize,
@@ -250,17 +251,17 @@ impl Servers {
     }
 }
 
-/// What came instead of an answer.
+/// One server's failure to answer a query.
 #[derive(Clone, Debug)]
 struct ServerError {
-    /// The server said something.
+    /// Whether the server responded at all.
     responded: bool,
     text: String,
 }
 
 impl Server {
     fn state(&self) -> MutexGuard<'_, ServerHealth> {
-        // Plain times: a panic elsewhere cannot leave them half changed.
+        // Poisoning is harmless: a panic cannot leave the timestamps inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -281,7 +282,7 @@ impl Server {
             }
             Err(text) => format!("{} {text}", DisplayAddress(self.address)),
         };
-        // It may answer other questions meanwhile, and keep silent about this one.
+        // Back off only if the server has not responded to any other query meanwhile.
         if state.last_response.is_none_or(|heard| heard < begun) {
             state.backoff_until = Some(Instant::now() + SERVER_BACKOFF);
         }
@@ -296,7 +297,7 @@ impl Server {
     }
 }
 
-/// The answer, when it says something of the name; else what it is.
+/// Returns the response if it is conclusive about the name, or else an error message.
 fn check_response(answer: Message, kind: RecordType) -> Result<Message, String> {
     let metadata = &answer.metadata;
     match metadata.response_code {
@@ -308,8 +309,8 @@ fn check_response(answer: Message, kind: RecordType) -> Result<Message, String> 
         }
         other => return Err(format!("answers \"{other}\"")),
     }
-    // An empty answer of one that neither knows the zone nor finds out is no "none"; but who asks for the servers of a name learns
-    // that a zone above has them.
+    // An empty response from a server that is neither authoritative nor recursive does not prove
+    // absence. NS queries are exempt, because the caller then tries the parent zone.
     let is_conclusive =
         metadata.authoritative || metadata.recursion_available || kind == RecordType::NS;
     let has_soa = answer
@@ -326,7 +327,7 @@ fn check_response(answer: Message, kind: RecordType) -> Result<Message, String> 
 mod tests {
     use super::*;
 
-    /// A server that fails at these minutes: is it given up at the last one?
+    /// Returns whether a server that fails at these minutes counts as down at the last one.
     fn is_given_up(minutes: &[u64]) -> bool {
         let begun = Instant::now();
         let at = |minute: &u64| begun + Duration::from_secs(minute * 60);
@@ -336,7 +337,7 @@ mod tests {
         failing.zip(last).is_some_and(|(f, now)| f.is_lasting(now))
     }
 
-    /// One that had not known an answer hours ago, and now kept silent once, cost mail.
+    /// One old failure plus one new timeout must not mark a server as down, or mail would bounce.
     #[test]
     fn server_is_down_only_after_sustained_failures() {
         for (minutes, given_up) in [
@@ -344,7 +345,7 @@ mod tests {
             (&[0, 300], false),
             (&[0, 0, 0, 0, 20], false),
             (&[0, 1, 3, 7], false),
-            // As mail is tried again.
+            // The retry schedule of deferred mail.
             (&[0, 1, 3, 7, 15], true),
             (&[0, 1, 3, 7, 15, 31], true),
             (&[0, 1, 3, 7, 15, 140], false),

@@ -1,4 +1,5 @@
-//! The system's own settings for names, read again when their files change: a laptop comes into another network.
+//! The system's resolver settings, reloaded when their files change, as when a laptop switches
+//! networks.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -11,19 +12,19 @@ use std::time::{Duration, Instant};
 use crate::address::DNS_PORT;
 use crate::resolv_conf::{Hosts, ResolvConf};
 
-/// Between two looks at whether the files are others.
+/// Interval between checks for changed files.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Where Linux says what the machine is called.
+/// The file from which Linux provides the host name.
 const HOSTNAME: &str = "/proc/sys/kernel/hostname";
 
-/// What the files said at one time.
+/// A snapshot of `resolv.conf` and the hosts file.
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) conf: ResolvConf,
     pub(crate) hosts: Hosts,
 }
 
-/// Follows the files.
+/// Watches `resolv.conf` and the hosts file for changes.
 #[derive(Debug)]
 pub(crate) struct SystemSettings {
     resolv_conf: PathBuf,
@@ -38,11 +39,12 @@ struct WatchState {
     settings: Arc<Settings>,
 }
 
-/// Device, file, size and time of the last change; a file that is not there has none.
+/// A file's device, inode, size and modification time, or `None` if it does not exist.
 type Stamp = Option<(u64, u64, u64, i64, i64)>;
 
 impl SystemSettings {
-    /// Reads the files. What is missing or cannot be read is as if it were empty, as for the system itself; the log says so.
+    /// Reads the files. As in the system resolver, a missing or unreadable file counts as empty.
+    /// Read errors are logged.
     pub(crate) fn new(resolv_conf: &Path, hosts: &Path) -> SystemSettings {
         let state = WatchState {
             last_check: Instant::now(),
@@ -56,16 +58,16 @@ impl SystemSettings {
         }
     }
 
-    /// As the files are; the same `Arc` as long as they do not change.
+    /// Returns the current settings. The `Arc` stays the same until the files change.
     pub(crate) fn settings(&self) -> Arc<Settings> {
-        // The state is replaced whole.
+        // Poisoning is harmless: the settings are replaced as a whole.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.last_check.elapsed() >= RELOAD_CHECK_INTERVAL {
             state.last_check = Instant::now();
             let stamps = [self.resolv_conf.as_path(), &self.hosts].map(stamp);
             if stamps != state.stamps {
                 state.stamps = stamps;
-                // Whoever writes resolv.conf may be at it: without a server in it, the former ones stay.
+                // The file may be half-written, so keep the previous servers if it lists none.
                 let former = &state.settings.conf.servers;
                 state.settings = Arc::new(read(&self.resolv_conf, &self.hosts, former));
             }
@@ -85,12 +87,12 @@ fn stamp(path: &Path) -> Stamp {
     ))
 }
 
-/// Where no server is named the system asks its own machine.
+/// Returns localhost, the system's default name server.
 fn default_servers() -> [SocketAddr; 1] {
     [(Ipv4Addr::LOCALHOST, DNS_PORT).into()]
 }
 
-/// `fallback_servers`: the servers when the file names none.
+/// Reads both files. `fallback_servers` is used if `resolv.conf` lists no server.
 fn read(resolv_conf: &Path, hosts: &Path, fallback_servers: &[SocketAddr]) -> Settings {
     let own = text(Path::new(HOSTNAME));
     let (mut conf, wrong) = ResolvConf::parse(&text(resolv_conf), own.trim());
@@ -104,7 +106,7 @@ fn read(resolv_conf: &Path, hosts: &Path, fallback_servers: &[SocketAddr]) -> Se
     Settings { conf, hosts }
 }
 
-/// Comments are in any encoding.
+/// Reads a file as lossy UTF-8, because comments may use any encoding.
 fn text(path: &Path) -> String {
     match fs::read(path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),

@@ -1,4 +1,5 @@
-//! What the servers of real zones say: zone cuts, aliases to other zones, long records, servers that are none.
+//! Tests against real authoritative servers: zone cuts, cross-zone CNAMEs, long records and lame
+//! delegations.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -16,7 +17,7 @@ const SERVERS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2)),
 ];
 
-/// Names of servers, and of the texts that they have.
+/// Formats each server's name and answer.
 fn shown(answers: &[(String, TxtAnswer)]) -> Vec<String> {
     answers
         .iter()
@@ -48,7 +49,8 @@ async fn queries_every_authoritative_server_and_follows_cnames() {
     );
     let other = "@ NS ns.other.test.\nns A 127.0.0.2\nthere 120 TXT \"two\"\n";
     let sub = "@ NS ns1.example.test.\nbelow 30 TXT \"three\"\n";
-    // Both know all zones, so that either is a resolver; the record of one of them has not reached the other.
+    // The first server has all zones and acts as the resolver. One record has not reached the
+    // second.
     let first = [
         ("example.test", own.as_str()),
         ("other.test", other),
@@ -73,7 +75,7 @@ async fn queries_every_authoritative_server_and_follows_cnames() {
         ("alias.example.test", &["ns.other.test two 120"]),
         ("inner.example.test", &["ns1.example.test one 300"][..]),
         ("below.sub.example.test", &["ns1.example.test three 30"]),
-        // A referral to a server that nobody has is no answer, and never "there is none".
+        // A referral to a nonexistent server is a failure, never proof of absence.
         (
             "x.broken.example.test",
             &["ns1.example.test silent", "ns2.example.test silent"],
@@ -82,7 +84,7 @@ async fn queries_every_authoritative_server_and_follows_cnames() {
         let answers = shown(&authorities.txt(name).await);
         assert_eq!(&answers[..expected.len()], expected, "{name}: {answers:?}");
     }
-    // 5,000 octets come over TCP.
+    // A 5,000-byte record needs TCP.
     for (_, answers) in authorities.txt("long.example.test").await {
         let TxtAnswer::Found { texts, .. } = answers else {
             panic!("{answers:?}");

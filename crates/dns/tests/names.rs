@@ -1,4 +1,4 @@
-//! What is asked of whom, and what comes of it, with name servers on real sockets that do as they are told.
+//! Tests server selection and failover against scripted name servers on real sockets.
 
 use std::net::SocketAddr;
 use std::ops::Deref;
@@ -15,7 +15,7 @@ mod double;
 
 use double::{FakeNameServer, Response, code, records, respond};
 
-/// A resolver with files of its own, as `/etc/resolv.conf` and `/etc/hosts`, which stay as long as it does.
+/// A resolver with its own temporary `resolv.conf` and hosts file.
 struct TestResolver {
     resolver: Resolver,
     _files: tempfile::TempDir,
@@ -42,7 +42,7 @@ impl Deref for TestResolver {
     }
 }
 
-/// These servers, in this order, each waited for one second.
+/// Creates a resolver that queries `servers` in order, with a one-second timeout.
 fn in_order(servers: &[SocketAddr]) -> TestResolver {
     let servers: String = servers
         .iter()
@@ -62,7 +62,7 @@ fn ips(texts: &[&str]) -> Vec<std::net::IpAddr> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
 }
 
-/// The name server of a cluster that has one Service.
+/// Simulates the DNS of a cluster with one Service.
 fn cluster(question: &str, _: bool) -> Response {
     match question {
         "mx.mail.svc.cluster.local A" => records(&["mx.mail.svc.cluster.local A 192.0.2.25"]),
@@ -189,7 +189,7 @@ async fn failures_fail_over_and_never_become_nxdomain() {
                 "{text}"
             );
         }
-        // The first one to answer is believed, whatever the others would say.
+        // The first response is final, regardless of later servers.
         assert_eq!(
             in_order(&[gone.address, good.address])
                 .mx("shop.example")
@@ -251,7 +251,7 @@ async fn nonstandard_records_are_followed() {
         "alias.example MX" => records(&["alias.example CNAME there.example"]),
         "there.example MX" => records(&["there.example MX mx.example"]),
         "mx.example A" => records(&["mx.example CNAME a.example", "a.example A 192.0.2.3"]),
-        // A load balancer that knows nothing but addresses.
+        // A load balancer that answers only address queries.
         "balanced.example A" => records(&["balanced.example A 192.0.2.4"]),
         "balanced.example MX" => code(ResponseCode::NXDomain),
         _ => records(&[]),
@@ -362,7 +362,8 @@ async fn a_zone_that_never_answers_for_ipv6_is_asked_once() {
     assert_eq!(queries, ["mx.example A", "mx.example AAAA"]);
 }
 
-/// Prints what servers with gaps cost: `cargo test -p dns --test names -- --ignored --nocapture figures`.
+/// Prints the lookup latency with faulty servers: `cargo test -p dns --test names -- --ignored
+/// --nocapture figures`.
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn figures() {

@@ -1,4 +1,5 @@
-//! Records of one type, and what DANE makes of validated answers, from name servers on real sockets and from a script.
+//! Tests for single-type lookups and DANE, against name servers on real sockets and the scripted
+//! resolver.
 
 use std::net::IpAddr;
 

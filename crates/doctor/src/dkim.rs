@@ -1,4 +1,5 @@
-//! DKIM (RFC 6376 section 3.6): each selector has one record, which receivers can use and which is that of our key.
+//! DKIM checks (RFC 6376 section 3.6): each selector must have one valid record that matches our
+//! key.
 
 use dns::Resolver;
 use futures::future::join_all;
@@ -8,7 +9,7 @@ use verify::dkim::{Key, KeyType};
 use crate::finding::FindingBuilder;
 use crate::{Check, Finding, Record, Selector, Subject, Verdict};
 
-/// Bits that an RSA key should have (RFC 8301 section 3.2).
+/// Recommended minimum RSA key size in bits (RFC 8301 section 3.2).
 const RSA_BITS_RECOMMENDED: usize = 2048;
 
 pub(crate) async fn check(resolver: &Resolver, subject: &Subject) -> Vec<Finding> {
@@ -46,7 +47,7 @@ async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
     let key = match &records[..] {
         [] => return replace(Verdict::Fail, "there is no record"),
         [record] => match Key::parse(record) {
-            // Our own verifier is more lenient than section 3.6.1 lets others be.
+            // Our verifier is more lenient than section 3.6.1 requires, so also check strictly.
             Ok(_) if PublicKey::from_record(&String::from_utf8_lossy(record)).is_none() => {
                 let found = "strict receivers refuse the record: v must be its first tag, and k in lower case";
                 return replace(Verdict::Fail, found);
@@ -81,7 +82,8 @@ async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
     }
 }
 
-/// An RSA key may be published bare (section 3.6.1), and is then the end of its SubjectPublicKeyInfo.
+/// Returns whether the keys match. An RSA key may be published bare (section 3.6.1), which is a
+/// suffix of its SubjectPublicKeyInfo.
 fn is_same_key(ours: &PublicKey, published: &Key) -> bool {
     ours.bytes.ends_with(&published.data)
 }

@@ -1,6 +1,7 @@
-//! DMARC (RFC 9989): one valid record, under which our mail is aligned and reports arrive.
+//! DMARC checks (RFC 9989): there must be one valid record, our mail must be aligned, and reports
+//! must be deliverable.
 //!
-//! No record that is proposed here is weaker than what receivers apply to the domain now.
+//! A proposed record is never weaker than the policy that receivers currently apply to the domain.
 
 use std::collections::HashSet;
 
@@ -47,7 +48,7 @@ pub(crate) async fn check(resolver: &Resolver, subject: &Subject) -> Finding {
     }
 }
 
-/// For a domain whose records give receivers no policy.
+/// Returns the finding for a domain whose records give receivers no policy.
 async fn unusable_record_finding(
     resolver: &Resolver,
     domain: &str,
@@ -77,7 +78,7 @@ async fn unusable_record_finding(
         Ok(records) => records,
         Err(reason) => return about.unknown(&reason),
     };
-    // Others are there by a wildcard, or for another purpose.
+    // Ignore TXT records that come from a wildcard or serve another purpose.
     records.retain(|record| lossy(record).to_ascii_lowercase().contains("dmarc"));
     let texts: Vec<String> = records.iter().map(|record| lossy(record)).collect();
     let remedy = "Publish this record as the name's only one. Make its policy stricter once all \
@@ -89,7 +90,7 @@ async fn unusable_record_finding(
         .publishing([Record::txt(&name, repaired(&texts))])
 }
 
-/// `owner` is the domain at which the record is published.
+/// Checks a usable DMARC record, published at the domain `owner`.
 async fn check_valid_record(
     resolver: &Resolver,
     subject: &Subject,
@@ -156,7 +157,7 @@ async fn check_valid_record(
     about.pass(describe(record, policy))
 }
 
-/// What is wrong with the alignment of our mail, if anything.
+/// Returns the alignment problem of our mail, if any.
 async fn misalignment(
     checker: &mut AlignmentChecker,
     subject: &Subject,
@@ -218,14 +219,14 @@ fn report_host(uri: &str) -> Option<String> {
     resource::parse_domain(host.split(['!', '?']).next()?).ok()
 }
 
-/// The first `p` of a record, if it is valid.
+/// Returns the record's first `p` tag, if it is valid.
 fn stated_policy(text: &str) -> Option<Policy> {
     let (_, word) = dmarc::tags(text).find(|(name, _)| name == "p")?;
     Policy::parse(word)
 }
 
-/// One record with the valid tags of `texts`. Of a repeated tag the first counts, as in
-/// verification. Of several records, none of which is in force, it takes the mildest policy.
+/// Builds one record from the valid tags of `texts`. For a repeated tag the first wins, as in
+/// verification. With several records, none of which is in effect, the least strict policy is used.
 fn repaired(texts: &[String]) -> String {
     let policy = texts.iter().filter_map(|text| stated_policy(text)).min();
     let mut repaired = format!("v=DMARC1; p={}", policy.unwrap_or(Policy::None));

@@ -1,28 +1,28 @@
-//! What a check comes to.
+//! The results of checks.
 
 use crate::Record;
 
-/// What is checked.
+/// The kind of check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Check {
-    /// Who may send (RFC 7208).
+    /// The hosts authorized to send (RFC 7208).
     Spf,
     /// The record of a signing key (RFC 6376).
     Dkim,
-    /// What receivers do with mail that passes neither (RFC 9989).
+    /// The policy for mail that passes neither SPF nor DKIM (RFC 9989).
     Dmarc,
-    /// Who takes the domain's mail.
+    /// The hosts that receive the domain's mail.
     Mx,
     /// Whether senders must use TLS (RFC 8461).
     MtaSts,
     /// The addresses of the name in EHLO.
     Ehlo,
-    /// The name of an address that mail leaves from.
+    /// The reverse DNS name of a source address.
     Ptr,
 }
 
 impl Check {
-    /// As people call it.
+    /// Returns the conventional name, such as `MTA-STS`.
     pub fn as_str(self) -> &'static str {
         match self {
             Check::Spf => "SPF",
@@ -36,16 +36,16 @@ impl Check {
     }
 }
 
-/// How it stands; the greater, the worse.
+/// The severity of a finding, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// Nothing is to be done.
+    /// No action is needed.
     Pass,
     /// Mail flows, but something is weak, or was not checked for lack of an input.
     Warn,
-    /// A server gave no answer.
+    /// A server did not respond.
     Unknown,
-    /// Mail is refused, lost or taken for spam because of it.
+    /// The problem causes mail to be rejected, lost or classified as spam.
     Fail,
 }
 
@@ -64,30 +64,30 @@ impl Verdict {
 /// An MTA-STS policy to serve.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PolicyFile {
-    /// Where senders fetch it.
+    /// The URL from which senders fetch the policy.
     pub url: String,
     /// The whole file.
     pub text: String,
 }
 
-/// The result of one check. Its texts quote what strangers published.
+/// The result of one check. Its texts may quote untrusted published data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// What was checked.
     pub check: Check,
-    /// Of which name or address.
+    /// The name or address that was checked.
     pub name: String,
-    /// How it stands.
+    /// The severity.
     pub verdict: Verdict,
     /// What was found.
     pub found: String,
-    /// What to do; `None` exactly for a pass.
+    /// The recommended fix. `None` if and only if the check passed.
     pub remedy: Option<String>,
-    /// Records to take out of the zone.
+    /// Records to remove from the zone.
     pub remove: Vec<Record>,
-    /// Records to put into it.
+    /// Records to add to the zone.
     pub publish: Vec<Record>,
-    /// A file for the web server.
+    /// An MTA-STS policy file for the web server.
     pub serve: Option<PolicyFile>,
 }
 
@@ -97,7 +97,8 @@ impl Finding {
         self
     }
 
-    /// A record that would be removed and published again stays where it is.
+    /// Adds records to publish. A record that is also marked for removal is dropped from both
+    /// lists.
     pub(crate) fn publishing(mut self, records: impl IntoIterator<Item = Record>) -> Finding {
         for record in records {
             match self.remove.iter().position(|other| *other == record) {
@@ -109,7 +110,7 @@ impl Finding {
     }
 }
 
-/// A check and the name that it is about: makes its finding.
+/// Builds a finding for a check and the name being checked.
 #[derive(Clone, Copy)]
 pub(crate) struct FindingBuilder<'a>(pub Check, pub &'a str);
 
@@ -126,7 +127,7 @@ impl FindingBuilder<'_> {
         self.fault(Verdict::Fail, found, remedy)
     }
 
-    /// The DNS gave no answer.
+    /// Returns the finding for a failed DNS lookup.
     pub(crate) fn unknown(self, reason: &str) -> Finding {
         let remedy = "Try again, or ask another name server with --resolver.";
         self.fault(Verdict::Unknown, format!("no answer: {reason}"), remedy)

@@ -1,10 +1,10 @@
-//! The checks of `postroad doctor`: what the DNS says of a domain and of the addresses that its mail leaves from, what is wrong
-//! with that, and which records put it right.
+//! The checks behind `postroad doctor`. They inspect the DNS records of a domain and its source
+//! addresses, and propose records that fix any problems.
 //!
-//! Records are judged by the code that judges other people's mail (`verify`, `tls-policy`). A question that gets no answer makes
-//! [`Verdict::Unknown`] and no change to any record.
+//! Records are evaluated by the same code that verifies other domains (`verify`, `tls-policy`). A
+//! failed lookup yields [`Verdict::Unknown`] and proposes no change.
 //!
-//! The types to know are [`Subject`], [`Doctor`] and [`Finding`].
+//! The main types are [`Subject`], [`Doctor`] and [`Finding`].
 
 mod dkim;
 mod dmarc;
@@ -25,52 +25,53 @@ use resource::dkim::PublicKey;
 pub use finding::{Check, Finding, PolicyFile, Verdict};
 pub use record::Record;
 
-/// What is examined. All names are lower-case A-labels without a final dot.
+/// The domain and relay setup to check. All names are lower-case A-labels without a trailing dot.
 #[derive(Clone, Debug, Default)]
 pub struct Subject {
     /// The domain in From.
     pub domain: String,
-    /// The domain in MAIL FROM, where it is another one. The relay takes its mail.
+    /// The MAIL FROM domain, if it differs. The relay receives mail for this domain.
     pub return_path: Option<String>,
-    /// The relay sends none of the domain's mail to MX hosts: it only takes mail for it, or sends through a smart host.
+    /// Whether the relay sends none of the domain's mail directly to MX hosts, because it only
+    /// receives for the domain or uses a smart host.
     pub indirect: bool,
-    /// The addresses that mail leaves from; none: those of `ehlo`.
+    /// The source addresses of outgoing mail. If empty, the addresses of `ehlo` are used.
     pub addresses: Vec<IpAddr>,
-    /// What delivery nodes say in EHLO.
+    /// The EHLO name of the delivery nodes.
     pub ehlo: Option<String>,
-    /// The relay takes the domain's mail.
+    /// Whether the relay receives the domain's mail.
     pub inbound: bool,
-    /// The name under which the relay takes mail.
+    /// The host name under which the relay receives mail.
     pub mx: Option<String>,
     /// The keys that sign the domain's mail.
     pub selectors: Vec<Selector>,
 }
 
-/// A DKIM key that signs.
+/// A DKIM selector in use.
 #[derive(Clone, Debug)]
 pub struct Selector {
     /// `s=` of its signatures.
     pub name: String,
     /// `d=` of its signatures.
     pub domain: String,
-    /// Its public half, where that is known.
+    /// The public key, if known.
     pub key: Option<PublicKey>,
 }
 
-/// Whom the checks ask.
+/// Runs the checks, using these DNS and HTTPS clients.
 pub struct Doctor {
-    /// For all records.
+    /// The resolver for all DNS lookups.
     pub resolver: Resolver,
     /// The proxies for fetching MTA-STS policies.
     pub proxies: delivery::http::Proxies,
-    /// The CAs that an MTA-STS policy host may have its certificate from.
+    /// TLS clients with the CAs trusted for MTA-STS policy hosts.
     pub tls: TlsClients,
-    /// The port of such a host: [`delivery::sts::HTTPS_PORT`], but for tests.
+    /// The policy host's port: [`delivery::sts::HTTPS_PORT`], except in tests.
     pub policy_port: u16,
 }
 
 impl Doctor {
-    /// Runs all checks at once. The findings are in the order of [`Check`].
+    /// Runs all checks concurrently. Findings are sorted by [`Check`].
     pub async fn examine(&self, subject: &Subject) -> Vec<Finding> {
         let resolver = &self.resolver;
         let of_addresses = async {
@@ -97,15 +98,15 @@ impl Doctor {
     }
 }
 
-/// The TXT records of a name; the error says why there is no answer.
+/// Returns the sorted TXT records of a name, or the reason that the lookup failed.
 async fn txt(resolver: &Resolver, name: &str) -> Result<Vec<Vec<u8>>, String> {
     let mut records = records(resolver.txt(name).await)?;
-    // Servers give them in any order, and a remedy should be the same each time.
+    // Servers return records in any order, but the proposed fix should be stable.
     records.sort();
     Ok(records)
 }
 
-/// The records of an answer, perhaps none; the error says why there is no answer.
+/// Returns the possibly empty records of a DNS answer, or the reason that the lookup failed.
 fn records<T>(answer: dns::Answer<T>) -> Result<Vec<T>, String> {
     match answer {
         dns::Answer::Found(records) => Ok(records),
@@ -114,7 +115,7 @@ fn records<T>(answer: dns::Answer<T>) -> Result<Vec<T>, String> {
     }
 }
 
-/// For a sentence.
+/// Joins the items with commas.
 fn comma_separated(all: impl IntoIterator<Item = impl ToString>) -> String {
     let all: Vec<String> = all.into_iter().map(|one| one.to_string()).collect();
     all.join(", ")

@@ -1,4 +1,5 @@
-//! MX (RFC 5321 section 5.1): the domain's mail has hosts that exist, and comes to the relay where it should.
+//! MX checks (RFC 5321 section 5.1): the MX hosts must exist, and lead to the relay if it receives
+//! the domain's mail.
 
 use std::net::IpAddr;
 
@@ -9,10 +10,10 @@ use crate::finding::FindingBuilder;
 use crate::names::addresses_of;
 use crate::{Check, Finding, Record, Subject, Verdict, comma_separated};
 
-/// Of a new record: the usual one, which leaves room on both sides.
+/// Preference of a proposed record. The customary value, with room above and below.
 const PREFERENCE: u16 = 10;
 
-/// `inbound`: the relay takes this domain's mail.
+/// Checks the MX records of `domain`. `inbound` means that the relay receives its mail.
 pub(crate) async fn check(
     resolver: &Resolver,
     subject: &Subject,
@@ -34,7 +35,8 @@ pub(crate) async fn check(
             .removing(old.iter().map(record))
             .publishing(relay.map(|relay| Record::mx(domain, PREFERENCE, relay)))
     };
-    // A domain that only sends loses replies and delivery reports, and some receivers refuse its mail (RFC 7505 section 4.2).
+    // A send-only domain without MX loses replies and bounces, and some receivers reject its mail
+    // (RFC 7505 section 4.2).
     let without = if inbound {
         Verdict::Fail
     } else {
@@ -67,7 +69,7 @@ pub(crate) async fn check(
     };
     let faults = comma_separated(dead.iter().map(|mx| describe_invalid_target(&mx.host)));
     if let Some(relay) = relay.filter(|relay| dead.iter().any(|mx| mx.host == *relay)) {
-        // Mail need not come in where it leaves, unless the name is the same.
+        // Inbound and outbound addresses may differ, unless the MX and EHLO names are the same.
         let is_ehlo = subject.ehlo.as_deref() == Some(relay);
         let known = subject.addresses.iter().filter(|_| is_ehlo);
         let remedy = format!("Publish for {relay} the addresses at which the relay takes mail.");
@@ -97,7 +99,7 @@ pub(crate) async fn check(
     about.pass(format!("mail goes to {names}"))
 }
 
-/// The addresses of what an MX record names.
+/// Resolves an MX target. A null MX or an IP literal has no addresses.
 async fn resolve_mx_target(resolver: &Resolver, host: &str) -> Result<Vec<IpAddr>, String> {
     match host.is_empty() || host.parse::<IpAddr>().is_ok() {
         true => Ok(Vec::new()),

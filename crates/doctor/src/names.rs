@@ -1,4 +1,5 @@
-//! The relay's own names: the one in EHLO (RFC 5321 section 4.1.4), and the reverse name of each address (RFC 8601 section 3).
+//! Checks the relay's EHLO name (RFC 5321 section 4.1.4) and the reverse DNS name of each source
+//! address (RFC 8601 section 3).
 
 use std::net::IpAddr;
 
@@ -10,7 +11,7 @@ use verify::{Outcome, iprev};
 use crate::finding::FindingBuilder;
 use crate::{Check, Finding, Record, Subject, Verdict, comma_separated, records};
 
-/// The public addresses that mail leaves from; the error says why they are not known.
+/// The public source addresses of outgoing mail, or the reason that they are unknown.
 pub(crate) type SourceAddresses = Result<Vec<IpAddr>, String>;
 
 pub(crate) async fn sources(resolver: &Resolver, subject: &Subject) -> SourceAddresses {
@@ -22,7 +23,8 @@ pub(crate) async fn sources(resolver: &Resolver, subject: &Subject) -> SourceAdd
     Ok(all)
 }
 
-/// Of both families. Where one has no answer, nothing is known: the address that is looked for may be in it.
+/// Returns the IPv4 and IPv6 addresses of `host`. Fails if either lookup fails, because the address
+/// of interest may be in that answer.
 pub(crate) async fn addresses_of(resolver: &Resolver, host: &str) -> Result<Vec<IpAddr>, String> {
     let (v4, v6) = join(resolver.ipv4(host), resolver.ipv6(host)).await;
     let v4 = records(v4)?.into_iter().map(IpAddr::V4);
@@ -31,7 +33,7 @@ pub(crate) async fn addresses_of(resolver: &Resolver, host: &str) -> Result<Vec<
     Ok(all)
 }
 
-/// No receiver in the Internet sees it as a client's address (RFC 6890).
+/// Returns whether the address can never appear as a client address on the Internet (RFC 6890).
 fn is_private(address: &IpAddr) -> bool {
     let is_local = match address {
         IpAddr::V4(v4) => {
@@ -62,7 +64,7 @@ pub(crate) async fn check(
             ];
         }
     };
-    // A reverse name is never to be set to one that others cannot know.
+    // Never propose a reverse name that is not publicly resolvable.
     let wanted = name.filter(|name| is_qualified(name));
     let each = ours
         .iter()
@@ -85,7 +87,7 @@ pub(crate) async fn check(
 }
 
 fn is_qualified(name: &str) -> bool {
-    // The strictest reading: endings of private networks do not count.
+    // Use the strictest rule: private network suffixes do not qualify.
     let names = HostnameCandidates {
         machine: Some(name),
         ..HostnameCandidates::default()

@@ -1,19 +1,19 @@
-//! A DNS record as a zone file wants it (RFC 1035 section 5.1), and as a provider's web page does.
+//! Formats a DNS record for a zone file (RFC 1035 section 5.1) and for a DNS provider's web form.
 
 use std::fmt;
 use std::net::IpAddr;
 
-/// Octets of one character string of a TXT record (RFC 1035 section 3.3).
+/// Maximum bytes in one character string of a TXT record (RFC 1035 section 3.3).
 const STRING_BYTES_MAX: usize = 255;
 
 /// One record. `Display` gives its line in a zone file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Its owner, complete and without the final dot.
+    /// The fully qualified owner name, without a trailing dot.
     pub name: String,
     /// `TXT`, `MX`, `A`, `AAAA` or `PTR`.
     pub kind: &'static str,
-    /// Its data for a web page: a text is in one piece and has no quotes.
+    /// The record data for a web form. TXT data is one unquoted string.
     pub value: String,
     data: String,
 }
@@ -34,12 +34,12 @@ impl Record {
         }
     }
 
-    /// One for each of these texts.
+    /// Returns one TXT record per text.
     pub(crate) fn txts(name: &str, texts: &[Vec<u8>]) -> Vec<Record> {
         texts.iter().map(|text| Record::txt(name, text)).collect()
     }
 
-    /// An empty host makes a null MX.
+    /// Returns an MX record. An empty host makes a null MX.
     pub(crate) fn mx(name: &str, preference: u16, host: &str) -> Record {
         Record::plain(name, "MX", format!("{preference} {host}."))
     }
@@ -71,7 +71,8 @@ impl fmt::Display for Record {
     }
 }
 
-/// Octets that cannot be seen stand as `\DDD`, which also shows where they hide.
+/// Quotes a character string. Non-printable bytes are escaped as `\DDD`, which also makes them
+/// visible.
 fn quoted(bytes: &[u8]) -> String {
     let mut text = String::from('"');
     for &byte in bytes {

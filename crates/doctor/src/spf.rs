@@ -1,4 +1,5 @@
-//! SPF (RFC 7208): the record allows our addresses, not everybody's, and can be evaluated to its end.
+//! SPF checks (RFC 7208): the record must allow our addresses, must not allow everyone, and must
+//! evaluate completely.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -11,9 +12,10 @@ use crate::finding::FindingBuilder;
 use crate::names::SourceAddresses;
 use crate::{Check, Finding, Record, Subject, Verdict, comma_separated};
 
-/// An address that nobody sends from (RFC 6890: reserved). For it a record is evaluated to its end.
+/// A reserved address (RFC 6890) that no sender uses. Checking it evaluates a record to its end.
 const UNAUTHORIZED_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1));
-/// How a new record ends: other senders of the domain, of whom nothing is known here, are not refused.
+/// The last term of a new record. Softfail avoids rejecting the domain's other senders, which are
+/// unknown here.
 const DEFAULT_ALL_TERM: &str = "~all";
 
 pub(crate) async fn check(
@@ -133,8 +135,8 @@ fn ip_term(address: &IpAddr) -> String {
     }
 }
 
-/// One record with all that these records say and that can be evaluated, and the terms that cannot. The addresses come first,
-/// where no lookup and no term before them can fail.
+/// Merges `records` into one, and returns it with the unusable terms that were dropped. `addresses`
+/// come first, so that no earlier lookup or term can fail.
 async fn repaired(
     resolver: &Resolver,
     records: &[Vec<u8>],
@@ -149,7 +151,7 @@ async fn repaired(
         for (term, usable) in terms.into_iter().zip(usable) {
             let lower = term.to_ascii_lowercase();
             let is_known = |other: &String| match lower.starts_with("exp=") {
-                // Section 6: a modifier stands once.
+                // Section 6: a modifier may appear only once.
                 true => other.to_ascii_lowercase().starts_with("exp="),
                 false => other.eq_ignore_ascii_case(term),
             };
@@ -166,7 +168,7 @@ async fn repaired(
             }
         }
     }
-    // Section 6.1: beside `all`, a redirect does not count.
+    // Section 6.1: `redirect` is ignored if the record has `all`.
     kept.push(
         end.or(redirect)
             .unwrap_or_else(|| DEFAULT_ALL_TERM.to_owned()),
@@ -174,7 +176,7 @@ async fn repaired(
     (format!("v=spf1 {}", kept.join(" ")), dropped)
 }
 
-/// A record without what came with it from a word processor or a web page: other kinds of spaces, and characters without width.
+/// Strips the zero-width characters that word processors and web pages add to a copied record.
 fn strip_zero_width(record: &[u8]) -> String {
     let text = String::from_utf8_lossy(record);
     let has_width = |c: &char| {
@@ -186,7 +188,8 @@ fn strip_zero_width(record: &[u8]) -> String {
     text.chars().filter(has_width).collect()
 }
 
-/// The term's syntax is right, and where it refers to another record, that is not known to be missing.
+/// Returns whether the term is syntactically valid and any record that it references is not known
+/// to be missing.
 async fn is_usable(resolver: &Resolver, term: &str) -> bool {
     const PROBE: &str = "probe.example";
     // A record's syntax is checked as a whole before any term is evaluated (section 4.6).

@@ -1,4 +1,5 @@
-//! MTA-STS (RFC 8461): one record, and a policy that senders can fetch and that names every MX host.
+//! MTA-STS checks (RFC 8461): there must be one record and a fetchable policy that lists every MX
+//! host.
 
 use std::time::Duration;
 
@@ -9,9 +10,10 @@ use tls_policy::sts::{self, Mode, Policy, RecordError};
 use crate::finding::FindingBuilder;
 use crate::{Check, Doctor, Finding, PolicyFile, Record, Verdict, comma_separated};
 
-/// A policy that is kept for less leaves senders unprotected between two messages (section 3.2 expects weeks).
+/// Minimum `max_age`. A shorter one leaves senders unprotected between messages (section 3.2
+/// expects weeks).
 const MAX_AGE_MIN: Duration = Duration::from_secs(86_400);
-/// Of a new policy: a week.
+/// The `max_age` of a proposed policy: one week.
 const MAX_AGE: Duration = Duration::from_secs(7 * 86_400);
 
 pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
@@ -23,7 +25,7 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
         (Err(reason), _) | (_, Err(reason)) => return about.unknown(&reason),
     };
     let mut hosts: Vec<String> = hosts.into_iter().map(|mx| mx.host).collect();
-    // What is no host name is the MX check's to find, and stands in no policy.
+    // Invalid host names are reported by the MX check and do not belong in a policy.
     hosts.retain(|host| resource::parse_domain(host).is_ok());
     hosts.sort();
     hosts.dedup();
@@ -31,7 +33,7 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
         return about.pass("not needed: the domain has no MX host");
     }
     let announced = sts::Record::from_txt_records(&records);
-    // Others are there by a wildcard, or for another purpose.
+    // Ignore TXT records that come from a wildcard or serve another purpose.
     records.retain(|record| {
         record
             .to_ascii_lowercase()
@@ -60,7 +62,7 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
         let finding = announce(about.fault(verdict, found, remedy), &policy);
         Finding { serve, ..finding }
     };
-    // It keeps no mail out, whatever certificates the hosts have.
+    // Testing mode blocks no mail, whatever certificates the hosts have.
     let first = Policy {
         mode: Mode::Testing,
         mx: hosts.clone(),
@@ -95,7 +97,7 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
         }
         _ => about.warn(unprotected, remedy),
     };
-    // Only a policy without a fault is announced as it stands.
+    // Only propose a record for the existing policy if the policy has no problems.
     hosts.retain(|host| !policy.allows(host));
     let (mode, seconds) = (policy.mode, policy.max_age.as_secs());
     let left_out = format!(

@@ -41,11 +41,11 @@ use crate::shard_runs::ShardRuns;
 use crate::submitted::Header;
 use crate::tls::NegotiatedTls;
 
-/// A chunk that is too small to be sent for its age waits so many times longer: eight minutes, before the queue takes the
-/// upload for abandoned after ten.
+/// Multiplier on the flush delay for a chunk below the minimum size. The result is eight minutes,
+/// under the ten after which the queue considers an upload abandoned.
 const SMALL_CHUNK_DELAY_FACTOR: u32 = 4;
 
-/// What a node needs to append.
+/// The shared state that an edge node needs to append messages to the queue.
 #[derive(Clone)]
 pub(crate) struct Appender {
     pub queue: QueueClient,
@@ -57,50 +57,52 @@ pub(crate) struct Appender {
     pub runs: ShardRuns,
 }
 
-/// Who brings a message.
+/// The SMTP client that a message comes from.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
     pub address: IpAddr,
     pub helo: String,
     pub protocol: Protocol,
     pub listener: Arc<str>,
-    /// `None`: it came in clear.
+    /// The negotiated TLS parameters, or `None` for plaintext.
     pub tls: Option<NegotiatedTls>,
-    /// What we called ourselves to it: that stands in the trace header too.
+    /// The host name with which this server greeted the client. Also used in the `Received` field.
     pub server_name: Arc<str>,
-    /// It may relay: its mail is put in order.
+    /// Whether the client may relay, in which case its messages get submission fix-ups.
     pub is_submitter: bool,
 }
 
-/// A message on its way in.
+/// A message that is being received and streamed to the queue.
 pub(crate) struct IncomingMessage {
     pub(crate) appender: Appender,
     envelope: Arc<Envelope>,
-    /// Of each recipient.
+    /// The admission decision for each recipient.
     admissions: Vec<Admission>,
     client: Client,
     arrived_ms: u64,
     pub(crate) header: Header,
-    /// `None`: nothing looks at its content.
+    /// The content inspection, or `None` if the content is not inspected.
     pub(crate) inspection: Option<Box<Inspection>>,
-    /// What was sent, and how the rest goes.
+    /// Tracks what was sent to the queue, and builds the remaining requests.
     outgoing: Outgoing,
-    /// What was not sent yet; with chunks sent, only what came after them.
+    /// Buffered content not yet sent to the queue.
     buffer: BytesMut,
     reservation: MemoryReservation,
     since: Instant,
     chunk_sizes: ChunkSizes,
-    /// One chunk at a time: the queue keeps them in the order of their numbers.
+    /// The chunk upload in progress. Only one runs at a time, because the queue stores chunks in
+    /// sequence.
     in_flight: Option<JoinHandle<AppendResult>>,
-    /// The queue has the message, and no chunks that could be abandoned.
+    /// Whether the queue accepted the message, so that there are no chunks to abandon.
     queued: bool,
-    /// The outcome is decided already; what still comes is thrown away, because the client hears us only at the dot.
+    /// The rejection, once the message has failed. Later content is discarded, because the reply
+    /// can only be sent after the final dot.
     failed: Option<(Reply, &'static str)>,
 }
 
 impl Drop for IncomingMessage {
-    /// The client left, or its message is refused. What the queue is told is sent once and behind the last chunk; if it does not arrive,
-    /// time does the same.
+    /// Tells the queue to abandon the upload if the client left or the message was rejected. Sent
+    /// once, after the last chunk; if it is lost, the upload times out instead.
     fn drop(&mut self) {
         let Some((place, abandon)) = self.outgoing.abandon().filter(|_| !self.queued) else {
             return;
@@ -118,13 +120,13 @@ impl Drop for IncomingMessage {
 }
 
 impl Appender {
-    /// Whether the queue keeps the parts of a message apart: recipients of several tenants, the head of its body, what its sender wants
-    /// to be told.
+    /// Returns whether the queue supports split messages: recipients of several tenants, separately
+    /// stored prepended fields, and DSN parameters.
     pub fn supports_split_messages(&self) -> bool {
         self.queue.view().state_machine() >= SPLIT_MESSAGES_MIN_VERSION
     }
 
-    /// The content of `envelope` is next, of at most `bytes_max`.
+    /// Starts receiving the content for `envelope`, of at most `bytes_max` bytes.
     pub fn begin(
         &self,
         envelope: Arc<Envelope>,
@@ -175,7 +177,8 @@ impl Appender {
 }
 
 impl IncomingMessage {
-    /// Takes content. Waits while the node's memory is in use or a chunk is on its way: that is the back-pressure.
+    /// Buffers content. Applies backpressure by waiting while the node's memory is exhausted or a
+    /// chunk is in flight.
     pub(crate) async fn buffer_content(&mut self, mut content: &[u8]) {
         while !content.is_empty() && self.failed.is_none() {
             if self.buffer.len() >= CHUNK_BYTES_MAX {
@@ -184,7 +187,7 @@ impl IncomingMessage {
             }
             let mut part = content.len().min(CHUNK_BYTES_MAX - self.buffer.len());
             let least = self.chunk_sizes.min_size();
-            // Whoever waits for memory must hold none, or all wait for each other.
+            // Never wait for memory while holding a reservation, to avoid a deadlock.
             if self.buffer.is_empty() {
                 let wanted = part.max(least);
                 if !self.reservation.try_grow(wanted) {
@@ -192,7 +195,7 @@ impl IncomingMessage {
                 }
             } else if !self.reservation.try_grow(self.buffer.len() + part) {
                 if self.buffer.len() < least {
-                    // So much was taken before the chunk began.
+                    // This much was reserved when the chunk began.
                     part = part.min(least - self.buffer.len());
                 } else if self.buffer.len() > self.outgoing.prefix_len()
                     || self.outgoing.is_upload()
@@ -208,7 +211,7 @@ impl IncomingMessage {
         }
     }
 
-    /// Whether the queue kept the parts of a message apart when this one began.
+    /// Returns whether the queue supported split messages when this message began.
     pub fn supports_split_messages(&self) -> bool {
         self.outgoing.has_head()
     }
@@ -218,8 +221,8 @@ impl IncomingMessage {
         self.outgoing.prepend(fields, &mut self.buffer);
     }
 
-    /// Its sender is probably forged, so neither we nor a next hop that knows DSN report to it (RFC 3461 section 4.1). The return path stays
-    /// for the recipient to see.
+    /// Disables DSNs from this relay and from DSN-aware next hops, because the sender is probably
+    /// forged (RFC 3461 section 4.1). The return path stays visible to the recipient.
     pub fn suppress_dsns(&mut self) {
         if !self.supports_split_messages() {
             return;
@@ -230,12 +233,12 @@ impl IncomingMessage {
         }
     }
 
-    /// It will be refused, whatever else is decided.
+    /// Returns whether the message has already failed and will be rejected.
     pub fn has_failed(&self) -> bool {
         self.failed.is_some()
     }
 
-    /// Its envelope, as the queue gets it.
+    /// Returns the envelope that will be sent to the queue.
     pub fn envelope(&self) -> &Envelope {
         &self.envelope
     }
@@ -245,7 +248,8 @@ impl IncomingMessage {
         self.admissions = admissions;
     }
 
-    /// All its items begin held. Needs [`IncomingMessage::supports_split_messages`].
+    /// Queues all of the message's items on hold. Requires
+    /// [`IncomingMessage::supports_split_messages`].
     pub fn hold(&mut self, reason: &str) {
         let reason: Arc<str> = reason.into();
         for admission in &mut self.admissions {
@@ -253,7 +257,8 @@ impl IncomingMessage {
         }
     }
 
-    /// When what was gathered goes to the queue although it is no full chunk, or what is held is looked at.
+    /// Returns when to flush a partial chunk to the queue, or to recheck content that is held in
+    /// memory.
     pub fn flush_deadline(&self) -> Option<Instant> {
         if let Some(held) = self.held() {
             return Some(held.last_check() + self.appender.chunk_after);
@@ -266,7 +271,7 @@ impl IncomingMessage {
         waiting.then(|| self.since + delay)
     }
 
-    /// Sends what was gathered, if it is due.
+    /// Flushes the buffered content if its deadline has passed.
     pub async fn flush_if_due(&mut self, now: Instant) {
         if self.flush_deadline().is_none_or(|due| due > now) {
             return;
@@ -277,7 +282,7 @@ impl IncomingMessage {
         }
     }
 
-    /// The final dot: appends with this priority, and says what became of it.
+    /// Appends the message with `priority` after the final dot, and returns the outcome.
     pub async fn finish(mut self, commit: &Commit, priority: i8) -> Outcome {
         if !self.outgoing.fits_single_request(self.buffer.len()) {
             if !self.buffer.is_empty() {
@@ -300,12 +305,12 @@ impl IncomingMessage {
         outcome
     }
 
-    /// Its id, if that was drawn.
+    /// Returns the message ID, if one has been assigned.
     pub fn id(&self) -> Option<Ulid> {
         self.outgoing.placement().map(|place| place.id)
     }
 
-    /// The id of a message of which the queue has heard.
+    /// Returns the message ID if chunks have been sent to the queue.
     fn upload_id(&self) -> Option<Ulid> {
         let place = self.outgoing.placement();
         place
@@ -313,7 +318,7 @@ impl IncomingMessage {
             .map(|place| place.id)
     }
 
-    /// Hands what was gathered to the queue as the next chunk, after the one before it was stored.
+    /// Sends the buffered content as the next chunk, once the previous chunk is stored.
     async fn send_chunk(&mut self) {
         self.await_in_flight_chunk().await;
         self.since = Instant::now();
@@ -335,7 +340,7 @@ impl IncomingMessage {
         }));
     }
 
-    /// Waits for the chunk on its way.
+    /// Waits for the in-flight chunk, and fails the message if the queue rejected it.
     async fn await_in_flight_chunk(&mut self) {
         let Some(task) = self.in_flight.take() else {
             return;
@@ -352,7 +357,7 @@ impl IncomingMessage {
         }
     }
 
-    /// Nothing of this message is needed any more but the reply.
+    /// Marks the message as failed with `reply`, and frees its buffers.
     pub(crate) fn fail(&mut self, reply: Reply, reason: &'static str) {
         self.failed = Some((reply, reason));
         self.inspection = None;
@@ -363,13 +368,14 @@ impl IncomingMessage {
         self.reservation = self.appender.memory.share();
     }
 
-    /// Draws the message's id, once. It fixes the shard for good, so it needs the count of shards; `None`: no queue node told it in
-    /// time.
+    /// Assigns the message ID on first use. The ID fixes the shard, so the shard count must be
+    /// known. Returns `None` if no queue node reported it in time.
     pub async fn assign_id(&mut self) -> Option<Placement> {
         self.assign_id_and_shard(false).await
     }
 
-    /// Only a message that is appended at once joins a run: uploads in one shard would share its limit for them.
+    /// Assigns the message ID. Only single-request messages join a run of messages on one shard,
+    /// because uploads would share that shard's upload limit.
     async fn assign_id_and_shard(&mut self, joins_run: bool) -> Option<Placement> {
         if let Some(place) = self.outgoing.placement() {
             return Some(place);

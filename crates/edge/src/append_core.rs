@@ -1,8 +1,8 @@
-//! A message on its way to the queue: its id, which parts of it were sent, in which form the rest goes, and what its client hears of each
-//! outcome. A core: `append.rs` drives it, and so does the simulation.
+//! I/O-free state of a message being appended to the queue: its id, the chunks already sent, and
+//! the SMTP reply for each outcome. Driven by `append.rs` and by the simulation.
 //!
-//! The relay's own field goes with the final dot, apart from the content, where the queue keeps heads apart (since version 4 of its state
-//! machine); before, it leads the content.
+//! From state machine version 4, the relay's `Received` field is sent separately, at the final dot.
+//! With older versions it is prepended to the content.
 
 use bytes::{Bytes, BytesMut};
 use mail::trace::Received;
@@ -13,57 +13,62 @@ use proto::v1::{AppendAbandon, AppendChunk, AppendMessage, HeadDigest, MessageFa
 
 pub use crate::append_request::{RequiredExtensions, message};
 
-/// Octets of one chunk, and of the largest body that goes as a whole (queue.proto, AppendChunk).
+/// Maximum size in bytes of a chunk, and of a body sent in one request (`AppendChunk` in
+/// `queue.proto`).
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
-/// The version of the queue's state machine that keeps the parts of a message apart.
+/// First queue state machine version that stores the parts of a message separately.
 pub const SPLIT_MESSAGES_MIN_VERSION: u32 = 4;
-/// The text of an id that is not drawn yet: as long as the real one, which is written over it.
+/// Placeholder that the real message id, which has the same length, later overwrites.
 const ID_PLACEHOLDER: &str = "00000000000000000000000000";
 
-/// How a message ended at the edge.
+/// The result of appending a message to the queue.
 #[derive(Debug)]
 pub enum Outcome {
-    /// It is on a majority of disks.
+    /// A majority of replicas has the message on disk.
     Queued(Ulid),
-    /// It is not, and the client is told so; the text names the reason in metrics and logs.
+    /// The message was not queued. Holds the reply for the client and a reason label for metrics
+    /// and logs.
     Refused(Option<Ulid>, Reply, &'static str),
-    /// Nobody knows; to say anything would be a lie.
+    /// The message may or may not be queued, so the client must get no reply.
     Unknown(Ulid),
 }
 
-/// Where a message goes: its id fixes its shard for good.
+/// A message id and the shard that it permanently maps to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// Its id.
+    /// The message id.
     pub id: Ulid,
-    /// The shard that the id names.
+    /// The shard encoded in the id.
     pub shard: u32,
 }
 
-/// A message of which something may have been sent.
+/// A message being sent to the queue, possibly in chunks.
 pub struct Outgoing {
-    /// The relay's own field, where it goes apart.
+    /// The relay's trace field, if sent separately from the content.
     head: Option<Vec<u8>>,
-    /// Octets of that field.
+    /// Size of the trace field in bytes.
     trace_bytes: usize,
     trace_ascii: bool,
-    /// Where the id stands in it.
+    /// Offset of the message id in the trace field.
     id_offset: usize,
     placement: Option<Placement>,
     chunks: u32,
-    /// Of the chunks, from the first on: it is large, and most messages have none.
+    /// Running digest of the chunks. Boxed because it is large and most messages have no chunks.
     digester: Option<Box<Digester>>,
-    /// Of the chunks.
+    /// Total bytes sent in chunks.
     chunked_bytes: u64,
 }
 
 impl Outgoing {
-    /// Gives also what leads its content. `trace`: the relay's own field, in which the id comes later. `separate_head`: the queue keeps heads apart.
+    /// Returns the new message and the bytes to prepend to its content. `trace` is the relay's
+    /// `Received` field, whose id is filled in later. `separate_head` is true if the queue stores
+    /// that field separately.
     pub fn new(trace: Received<'_>, separate_head: bool) -> (Outgoing, Vec<u8>) {
         let id = ID_PLACEHOLDER;
         let trace = Received { id, ..trace }.compose();
         let marker = format!(" id {ID_PLACEHOLDER}");
-        // The first one: what stands before it has no space in it, and the recipient behind it may have this in quotes.
+        // Use the first match: earlier values contain no spaces, but a quoted recipient later on
+        // could contain the marker.
         let id_offset = trace
             .windows(marker.len())
             .position(|w| w == marker.as_bytes())
@@ -86,8 +91,8 @@ impl Outgoing {
         (outgoing, leading)
     }
 
-    /// Puts `fields` above the relay's own (RFC 8601 section 5). `content`: what was gathered. Where that field leads the content, no chunk
-    /// may have been sent.
+    /// Inserts `fields` above the relay's trace field (RFC 8601 section 5). If that field is part
+    /// of the buffered `content`, no chunk may have been sent yet.
     pub fn prepend(&mut self, fields: &[u8], content: &mut BytesMut) {
         match &mut self.head {
             Some(head) => *head = [fields, head].concat(),
@@ -99,22 +104,22 @@ impl Outgoing {
         self.trace_ascii &= fields.is_ascii();
     }
 
-    /// The relay's own fields go apart from the content.
+    /// Returns true if the relay's header fields are sent separately from the content.
     pub fn has_head(&self) -> bool {
         self.head.is_some()
     }
 
-    /// Octets of the relay's own field.
+    /// Returns the size of the relay's trace field in bytes.
     pub fn trace_bytes(&self) -> usize {
         self.trace_bytes
     }
 
-    /// No octet of that field is above 127.
+    /// Returns true if the relay's trace field is pure ASCII.
     pub fn trace_is_ascii(&self) -> bool {
         self.trace_ascii
     }
 
-    /// Octets before the content that no client sent.
+    /// Returns the number of bytes that the relay prepended to the client's content.
     pub fn prefix_len(&self) -> usize {
         match self.head {
             Some(_) => 0,
@@ -122,17 +127,17 @@ impl Outgoing {
         }
     }
 
-    /// Where it goes, once that is known.
+    /// Returns the message's id and shard, once assigned.
     pub fn placement(&self) -> Option<Placement> {
         self.placement
     }
 
-    /// Chunks of it were sent.
+    /// Returns true if at least one chunk was sent.
     pub fn is_upload(&self) -> bool {
         self.chunks > 0
     }
 
-    /// All of it goes in one request: nothing was sent, and the content is no longer than `content_len`.
+    /// Returns true if no chunk was sent and content of the given size fits in one request.
     pub fn fits_single_request(&self, content_len: usize) -> bool {
         !self.is_upload() && content_len + self.head_bytes() <= CHUNK_BYTES_MAX
     }
@@ -141,7 +146,8 @@ impl Outgoing {
         self.head.as_ref().map_or(0, Vec::len)
     }
 
-    /// Its id is drawn: before anything of it is sent, and once. `content`: what was gathered.
+    /// Assigns the message id and writes it into the trace field, which may be in the buffered
+    /// `content`. Call once, before sending anything.
     pub fn assign_id(&mut self, place: Placement, content: &mut [u8]) {
         self.placement = Some(place);
         let trace = match &mut self.head {
@@ -153,7 +159,7 @@ impl Outgoing {
         }
     }
 
-    /// The next chunk; the queue must have the one before it.
+    /// Builds the request for the next chunk. The queue must have stored the previous chunk.
     pub fn chunk(&mut self, place: Placement, data: Bytes) -> What {
         self.digester.get_or_insert_default().update(&data);
         self.chunked_bytes += data.len() as u64;
@@ -163,7 +169,8 @@ impl Outgoing {
         What::Chunk(AppendChunk { message, seq, data })
     }
 
-    /// The request that makes the message. `content`: all of it where no chunk was sent, else nothing.
+    /// Builds the final request, which creates the message. `content` is the whole content, or
+    /// empty if chunks were sent.
     pub fn finish(&self, mut facts: MessageFacts, content: Bytes) -> What {
         let head = self.head.as_deref().unwrap_or_default();
         if !head.is_empty() {
@@ -192,7 +199,8 @@ impl Outgoing {
         What::Append(AppendMessage { facts, body })
     }
 
-    /// What the queue is told when nothing more comes: it need not keep the chunks until it finds them too old.
+    /// Builds the request that aborts a chunked upload, so the queue can drop the chunks before
+    /// they expire.
     pub fn abandon(&self) -> Option<(Placement, What)> {
         let place = self.placement.filter(|_| self.is_upload())?;
         let message = proto::ulid_bytes(place.id);
@@ -200,7 +208,7 @@ impl Outgoing {
     }
 }
 
-/// What the client hears of the request that makes the message: the table of the queue's idempotent append.
+/// Maps the result of the final, idempotent append request to the outcome for the client.
 pub fn outcome(id: Ulid, result: AppendResult) -> Outcome {
     match result {
         AppendResult::Created | AppendResult::AlreadyQueued => Outcome::Queued(id),
@@ -212,7 +220,8 @@ pub fn outcome(id: Ulid, result: AppendResult) -> Outcome {
     }
 }
 
-/// What a client hears when a chunk was not stored. A chunk alone makes no message, so an unknown outcome may be told.
+/// Returns the reply and reason label if a chunk was not stored. A chunk alone creates no message,
+/// so an unknown result can safely be reported as a failure.
 pub fn chunk_rejection(result: AppendResult) -> Option<(Reply, &'static str)> {
     match result {
         AppendResult::ChunkStored => None,

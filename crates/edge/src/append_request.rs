@@ -1,4 +1,4 @@
-//! What the queue is told of a message: envelope and origin in the words of the wire.
+//! Converts a message's envelope and origin to the metadata of an append request.
 
 use std::collections::HashMap;
 
@@ -10,23 +10,26 @@ use smtp::server::Commit;
 
 use crate::append::Client;
 
-/// Recipients of one item: what one transaction at the next hop takes for sure (RFC 5321 section 4.5.3.1.8).
+/// Maximum recipients per queue item: the number that every next hop must accept in one transaction
+/// (RFC 5321 section 4.5.3.1.8).
 const ITEM_RECIPIENTS_MAX: usize = 100;
-/// Octets of the facts of one message. A log entry's context holds 256 KiB; the leader adds the rest.
+/// Maximum size of a message's metadata in bytes. A log entry's context holds 256 KiB, and the
+/// leader adds to it.
 const FACTS_BYTES_MAX: usize = 240 << 10;
-/// Octets that all facts but the recipients may take: return path, origin, names, each bounded by RFC 5321 or the schema.
+/// Bytes reserved for metadata other than recipients: return path, origin and names, each bounded
+/// by RFC 5321 or the schema.
 const FACTS_BYTES_FIXED: usize = 8 << 10;
-/// Octets that the wire adds to a recipient or an item: two tags with lengths of up to three octets.
+/// Encoding overhead in bytes per recipient or item: two tags with lengths of up to three bytes.
 const FRAMING_BYTES: usize = 8;
 
-/// Octets of the reason for which an item is held: what the queue takes.
+/// Maximum length in bytes of a hold reason that the queue accepts.
 const HOLD_BYTES_MAX: usize = 200;
-/// Octets of that reason that the estimate of a recipient has to spare.
+/// Bytes of a hold reason that always fit in the slack of a recipient's size estimate.
 const HOLD_BYTES_MIN: usize = 4;
 
 const _: () = assert!(FACTS_BYTES_FIXED < FACTS_BYTES_MAX);
 
-/// Counts what the recipients of a transaction will take in the log.
+/// Bytes still available in the log entry for a transaction's recipients.
 #[derive(Debug)]
 pub(crate) struct RecipientBudget(usize);
 
@@ -37,8 +40,8 @@ impl Default for RecipientBudget {
 }
 
 impl RecipientBudget {
-    /// Takes room for a recipient; false: there is none, and nothing was taken. Counts each as an item of its own, so the
-    /// estimate is never too small.
+    /// Reserves space for a recipient, or returns false if it does not fit. Counts each recipient
+    /// as a separate queue item, so the estimate is never too small.
     pub fn try_reserve(
         &mut self,
         recipient: &Mailbox,
@@ -57,36 +60,39 @@ impl RecipientBudget {
         true
     }
 
-    /// As much of the reason for a hold as there is room for with each of so many recipients.
+    /// Truncates a hold reason so that one copy per recipient fits in the remaining space.
     pub fn truncate_hold_reason<'a>(&self, reason: &'a str, recipients: usize) -> &'a str {
         let max_len = (self.0 / recipients.max(1)).clamp(HOLD_BYTES_MIN, HOLD_BYTES_MAX);
         &reason[..reason.floor_char_boundary(max_len)]
     }
 }
 
-/// What a message asks of whoever takes it next. What the client declared is only what it may ask: many clients declare
-/// 8BITMIME and SMTPUTF8 for plain ASCII, which any host takes (RFC 6152 section 3, RFC 6531 section 3.2).
+/// The SMTP extensions that a message requires of the next hop. The client's declaration is not
+/// enough to tell: many clients declare 8BITMIME and SMTPUTF8 for plain ASCII, which any host
+/// accepts (RFC 6152 section 3, RFC 6531 section 3.2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RequiredExtensions {
-    /// 8BITMIME: octets above 127 stand in it.
+    /// 8BITMIME: the message contains non-ASCII bytes.
     eight_bit: bool,
-    /// SMTPUTF8: they stand in its header block. Addresses speak for themselves, at each item.
+    /// SMTPUTF8: the header contains non-ASCII bytes. Addresses are checked separately for each
+    /// queue item.
     smtputf8: bool,
 }
 
 impl RequiredExtensions {
-    /// `trace_ascii`: of the field that we put before the content.
+    /// Determines the required extensions. `trace_ascii` is true if the relay's trace field is pure
+    /// ASCII.
     pub fn from_commit(commit: &Commit, trace_ascii: bool) -> RequiredExtensions {
         RequiredExtensions {
             eight_bit: commit.eight_bit || !trace_ascii,
-            // Who did not ask for it and sends such a header gets what it got before SMTPUTF8: eight bits.
+            // If the client did not declare SMTPUTF8, treat a non-ASCII header as plain 8-bit data.
             smtputf8: commit.envelope.smtputf8 && (commit.header.eight_bit || !trace_ascii),
         }
     }
 }
 
-/// The facts of a message, without its body's size and digest. `admissions`: one a recipient; the first is the message's. `trace`: chance,
-/// for the id of a trace that begins here.
+/// Builds a message's metadata, except for body size and digest. `admissions` has one entry per
+/// recipient; the first also applies to the message. `trace` is random data for a new trace id.
 pub fn message(
     id: Ulid,
     envelope: &Envelope,
@@ -116,7 +122,7 @@ pub fn message(
     }
 }
 
-/// Where a message came from. `base`: what its facts say of that already.
+/// Adds the client's details to the partly filled origin `base`.
 pub(crate) fn origin(base: Origin, client: &Client, header: &HeaderSummary, node: &str) -> Origin {
     let tls = client.tls.as_ref();
     Origin {
@@ -131,7 +137,8 @@ pub(crate) fn origin(base: Origin, client: &Client, header: &HeaderSummary, node
     }
 }
 
-/// One item a destination and owner, in the order in which they were first named; split above 100 recipients.
+/// Groups recipients into one queue item per destination and owner, in order of first appearance,
+/// with at most 100 recipients each.
 fn items(envelope: &Envelope, admissions: &[Admission]) -> Vec<ItemFacts> {
     let mut items: Vec<ItemFacts> = Vec::new();
     let mut open: HashMap<(mail::Destination, Option<&Admission>), usize> = HashMap::new();
@@ -171,7 +178,7 @@ fn owner(admission: &Admission) -> Owner {
     }
 }
 
-/// A W3C traceparent of a trace that begins here, not sampled.
+/// Formats a W3C `traceparent` for a new, unsampled trace.
 fn trace_context([high, low, span]: [u64; 3]) -> String {
     // The all-zero ids mean "invalid" (Trace Context section 3.2.2).
     format!("00-{high:016x}{:016x}-{:016x}-00", low.max(1), span.max(1))

@@ -1,4 +1,5 @@
-//! DNS block lists (RFC 5782): which of the declared ones have a client, and what it and the next hop are told of that.
+//! DNS block lists (RFC 5782): looks up a client and builds the rejection or header field for a
+//! listing.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -11,18 +12,19 @@ use verify::blocklist::{BlockList, Listing};
 
 use crate::outages::Outages;
 
-/// Labels of a zone above which its first one is taken for a customer's key: public lists have three.
+/// If a zone has more labels than this, its first label is treated as a customer key. Public lists
+/// have three.
 const PUBLIC_LABELS_MAX: usize = 3;
-/// Octets of a first label above which it is taken for a key too.
+/// A first label longer than this many bytes is also treated as a customer key.
 const PUBLIC_LABEL_BYTES_MAX: usize = 15;
 
-/// Asks the lists.
+/// Queries DNS block lists.
 pub(crate) struct BlockLists {
     resolver: Resolver,
     outages: Outages,
 }
 
-/// A list has the client.
+/// A block list entry that matches the client.
 #[derive(Debug)]
 pub(crate) struct BlockListHit {
     /// See [`public_name`].
@@ -30,7 +32,7 @@ pub(crate) struct BlockListHit {
     action: BlockListAction,
     client: IpAddr,
     answer: Ipv4Addr,
-    /// What the list says of it.
+    /// The list's explanation for the entry.
     text: Option<String>,
 }
 
@@ -40,7 +42,8 @@ impl BlockLists {
         BlockLists { resolver, outages }
     }
 
-    /// Asks all at once. A list that does not answer, or fails its controls, has nobody.
+    /// Queries all lists concurrently. A list that does not answer or fails its control queries
+    /// counts as no match.
     pub async fn lookup(&self, lists: &[BlockListSettings], client: IpAddr) -> Vec<BlockListHit> {
         let answers = join_all(lists.iter().map(|list| self.lookup_one(list, client))).await;
         answers.into_iter().flatten().collect()
@@ -84,7 +87,7 @@ impl BlockLists {
 }
 
 impl BlockListHit {
-    /// What the client hears at RCPT, if the list refuses.
+    /// Returns the RCPT rejection if the list's action is to reject.
     pub fn refusal(&self) -> Option<Refusal> {
         (self.action == BlockListAction::Reject).then(|| {
             let mut text = format!("{} is on the block list {}", self.client, self.name);
@@ -95,14 +98,15 @@ impl BlockListHit {
         })
     }
 
-    /// The header field for mail that is taken all the same.
+    /// Returns the header field added to mail that is accepted despite the listing.
     pub fn header_field(&self) -> String {
         let (name, client, answer) = (&self.name, self.client, self.answer);
         format!("X-Postroad-Block-List: {name}; client={client}; answer={answer}\r\n")
     }
 }
 
-/// What a list is called in replies, fields, metrics and the log. The zone of a paid list begins with the customer's key.
+/// Returns the list's name for replies, header fields, metrics and logs. Strips the customer key
+/// that starts the zone of a paid list.
 fn public_name(zone: &str) -> &str {
     let is_long = zone.split('.').count() > PUBLIC_LABELS_MAX;
     match zone.split_once('.') {

@@ -30,39 +30,39 @@ use crate::lock;
 use answers::{Answer, AnswerCache, CacheKey, Refused};
 use connection::Connection;
 
-/// Connections to the servers of one domain at once.
+/// Maximum concurrent connections to one domain's servers.
 const CONNECTIONS_MAX: usize = 4;
-/// How long a connection is kept for the next question.
+/// How long an idle connection is kept for reuse.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Groups of servers that are remembered; above it those that nobody asks are forgotten.
+/// Number of server groups above which unused groups are evicted.
 const SERVERS_MAX: usize = 1_000;
 
-/// Knows which recipients exist.
+/// Verifies recipients by querying their domain's mail servers.
 pub(crate) struct CallForward {
     resolver: Resolver,
-    /// For a whole question.
+    /// Timeout for a whole recipient check.
     time: Duration,
     tls: ClientCache,
     answers: Mutex<AnswerCache>,
-    /// Questions on their way: who has the same one waits for its answer.
+    /// In-flight checks. Concurrent checks of the same recipient wait for the first one.
     in_flight: Mutex<HashMap<CacheKey, Arc<tokio::sync::Mutex<()>>>>,
     servers: Mutex<HashMap<Arc<[Target]>, Arc<ServerPool>>>,
 }
 
-/// Who asks.
+/// Node settings needed for a recipient check.
 #[derive(Clone, Copy)]
 pub(crate) struct CheckContext<'a> {
-    /// What we call ourselves.
+    /// Our hostname for EHLO.
     pub hostname: &'a str,
-    /// How much of people's addresses the log shows.
+    /// How much of each email address is logged.
     pub detail: AddressDetail,
-    /// Says which addresses may be connected to.
+    /// Decides which IP addresses may be connected to.
     pub catalog: &'a Catalog,
 }
 
-/// The mail servers of a domain.
+/// Connection pool for a domain's mail servers.
 struct ServerPool {
-    /// They do not answer, and the log said so.
+    /// The servers are unreachable and the outage has been logged.
     is_down: AtomicBool,
     permits: Semaphore,
     idle: Mutex<IdleConnections>,
@@ -71,12 +71,12 @@ struct ServerPool {
 #[derive(Default)]
 struct IdleConnections {
     connections: Vec<Connection>,
-    /// A task closes them when their time is over.
+    /// A task is running that closes expired connections.
     has_reaper: bool,
 }
 
 impl IdleConnections {
-    /// Connections whose time is over, and whether there are others to be watched.
+    /// Removes and returns expired connections, and whether any connections remain.
     fn take_expired(&mut self) -> (Vec<Connection>, bool) {
         let is_old = |one: &mut Connection| one.last_used.elapsed() >= IDLE_TIMEOUT;
         let old = self.connections.extract_if(.., is_old).collect();
@@ -97,17 +97,17 @@ impl CallForward {
         }
     }
 
-    /// Whether the targets have this recipient.
+    /// Checks whether the target servers accept `recipient`.
     ///
     /// # Errors
-    /// They do not.
+    /// Fails if the recipient does not exist.
     pub async fn verify_recipient(
         &self,
         targets: &Arc<[Target]>,
         recipient: &Mailbox,
         context: CheckContext<'_>,
     ) -> Result<(), Refused> {
-        // The server would have to offer SMTPUTF8 for others.
+        // Checking a non-ASCII address would require SMTPUTF8 from the server.
         if !recipient.is_ascii() {
             return Ok(());
         }
@@ -147,7 +147,7 @@ impl CallForward {
         };
         drop(asks);
         let mut in_flight = lock(&self.in_flight);
-        // The map's and ours.
+        // Only the map and this task hold a reference.
         if Arc::strong_count(&turn) == 2 {
             in_flight.remove(subject);
         }
@@ -207,7 +207,7 @@ impl CallForward {
         answer
     }
 
-    /// What a server says to RCPT, and which.
+    /// Returns the reply to RCPT and the name of the server that sent it.
     async fn reply(
         &self,
         targets: &Arc<[Target]>,
@@ -238,7 +238,7 @@ impl CallForward {
         Ok((reply, server))
     }
 
-    /// To the first target that can be reached.
+    /// Connects to the first reachable target.
     async fn open(
         &self,
         targets: &[Target],
@@ -297,7 +297,7 @@ impl CallForward {
 }
 
 impl ServerPool {
-    /// Keeps a connection for the next question, and closes those that no question came for.
+    /// Returns a connection to the pool and closes connections that stay idle.
     async fn release(self: Arc<ServerPool>, mut connection: Connection) {
         if !matches!(timeout(IDLE_TIMEOUT, connection.reset()).await, Ok(Ok(()))) {
             return;

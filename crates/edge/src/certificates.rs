@@ -31,12 +31,13 @@ mod files;
 mod pair;
 mod self_signed;
 
-/// How often the files are looked at. With one more look for a pair of which only half was written, a change is in use
+/// Interval between file checks. With one extra poll for a half-written pair, a change takes effect
 /// within five seconds.
 const POLL: Duration = Duration::from_secs(1);
-/// Pairs of one directory: more than the Secrets of a listener may be (16), few enough to look at each second.
+/// Maximum certificate/key pairs per directory: more than a listener's 16 Secrets, yet few enough
+/// to poll every second.
 pub const PAIRS_MAX: usize = 256;
-/// Name of the pair that lies in the directory itself.
+/// Name of the pair stored at the top level of the directory.
 const TOP_LEVEL_NAME: &str = ".";
 
 /// The certificates cannot be used.
@@ -47,69 +48,71 @@ pub enum CertificateError {
         "cannot read {dir}: {source}; --tls names a directory with tls.crt and tls.key, or with a directory of them for each certificate"
     )]
     Read {
-        /// Which.
+        /// The certificate directory.
         dir: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
     /// There is no pair that can be used.
     #[error("no certificate of {dir} can be used: {reason}")]
     None {
-        /// Which.
+        /// The certificate directory.
         dir: PathBuf,
-        /// Each pair's fault, and what to do.
+        /// Each pair's error and how to fix it.
         reason: String,
     },
-    /// A self-signed one cannot be made.
+    /// A self-signed certificate cannot be generated.
     #[error("cannot make a self-signed certificate: {0}")]
     Make(String),
-    /// A self-signed one cannot be kept.
+    /// A self-signed certificate cannot be saved.
     #[error("cannot keep the self-signed certificate in {dir}: {source}")]
     Write {
-        /// Where.
+        /// The target directory.
         dir: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
 }
 
-/// A directory of certificates, kept fresh by [`Certificates::follow`].
+/// A directory of certificates, reloaded by [`Certificates::follow`].
 #[derive(Debug)]
 pub struct Certificates {
-    /// Empty: there are no files, for the certificate is in memory only.
+    /// Empty if the certificate exists only in memory.
     dir: PathBuf,
     default: Option<String>,
-    /// It was made for want of another one.
+    /// The certificate was generated because none was configured.
     is_self_signed: bool,
     /// For a self-signed certificate that has no stored RSA alternative. Generating an RSA key is
     /// slow, so that waits for the first client that needs one.
     generated_rsa: OnceLock<Option<Arc<CertifiedKey>>>,
-    /// What the files looked like when they were read first.
+    /// File stamps from the initial load.
     loaded: Stamps,
     current: RwLock<Arc<CertificateSet>>,
 }
 
-/// What one look at the directory gave.
+/// The certificates loaded by one scan of the directory.
 #[derive(Debug, Default)]
 struct CertificateSet {
     pairs: BTreeMap<String, Arc<CertificatePair>>,
     default: Option<Arc<CertificatePair>>,
-    /// The same pairs as names are looked for in them: those that are valid now before the others, and the default before its equals.
+    /// The pairs in lookup order: currently valid ones first, then the default before others.
     order: Vec<Arc<CertificatePair>>,
-    /// What clients may refuse, by pair.
+    /// Problems that may make clients reject a certificate, by pair name.
     flaws: BTreeMap<String, Flaw>,
-    /// Directories of pairs that the system did not let us read: it may have been short of something, and no file shows when that is over.
+    /// Directories that failed with an I/O error. They are retried, since the error may clear
+    /// without any file changing.
     unreadable_dirs: Vec<PathBuf>,
-    /// When the next of the certificates that were read begins or ends, seconds since the Unix epoch: all of this may be otherwise then.
+    /// Next time a loaded certificate becomes valid or expires, in Unix seconds. The set must be
+    /// rebuilt then.
     next_change: Option<i64>,
 }
 
-/// What a look found wrong, by pair.
+/// Load errors by pair name.
 type Faults = BTreeMap<String, String>;
 
 impl Certificates {
-    /// Reads `dir`; `default` names the pair for clients that ask for no known name. Pairs that cannot be used are logged,
-    /// as long as there is one that can.
+    /// Loads the certificates in `dir`. `default` names the pair for clients that request no known
+    /// name. Unusable pairs are only logged if at least one is usable.
     pub fn load(dir: &Path, default: Option<&str>) -> Result<Certificates, CertificateError> {
         let (certificates, faults) = Certificates::initial_load(dir, default)?;
         if !certificates.has_usable() {
@@ -126,7 +129,7 @@ impl Certificates {
         Ok(certificates)
     }
 
-    /// The same where they may come later: until one can be used there is no TLS.
+    /// Like `load`, but succeeds without a usable certificate. TLS is off until one appears.
     pub fn load_or_wait(
         dir: &Path,
         default: Option<&str>,
@@ -139,7 +142,7 @@ impl Certificates {
         Ok(certificates)
     }
 
-    /// One can be used.
+    /// Returns true if at least one certificate is usable.
     pub fn has_usable(&self) -> bool {
         self.set().default.is_some()
     }
@@ -166,13 +169,14 @@ impl Certificates {
         Ok((certificates, faults))
     }
 
-    /// Looks at the files until `stop`.
+    /// Polls the files and reloads changes until `stop` is cancelled.
     pub async fn follow(self: Arc<Certificates>, stop: CancellationToken) {
         if self.dir.as_os_str().is_empty() {
             return;
         }
         let mut seen = Some(self.loaded.clone());
-        // Found bad at the last look: said only if it still is at the next one, for a pair is two files.
+        // A pair is two files and may be half-written, so log an error only if it persists at the
+        // next poll.
         let mut recheck = false;
         while stop
             .run_until_cancelled(tokio::time::sleep(POLL))
@@ -183,12 +187,13 @@ impl Certificates {
             let before = seen.take();
             let look = move || certificates.poll(before, recheck, unix_now());
             let look = tokio::task::spawn_blocking(look);
-            // The task panics only by a defect; the next look begins afresh.
+            // The task panics only on a bug. The next poll starts afresh.
             (seen, recheck) = look.await.unwrap_or((None, false));
         }
     }
 
-    /// One look: takes what is new and can be used. Gives the stamps, and whether to look again although they stay.
+    /// Polls once and installs new usable certificates. Returns the file stamps and whether to
+    /// reload next time even if they are unchanged.
     fn poll(&self, before: Option<Stamps>, recheck: bool, now: i64) -> (Option<Stamps>, bool) {
         let found = match stamps(&self.dir) {
             Ok(found) => found,
@@ -217,7 +222,8 @@ impl Certificates {
         (Some(found), recheck)
     }
 
-    /// Reads all pairs; where one cannot be used, `former`'s of that name stays, and also where it would take the place of a better one.
+    /// Reads all pairs. Keeps the pair from `former` if its replacement is unusable, or is outside
+    /// its validity period while the old one is valid.
     fn read(&self, found: &Stamps, former: &CertificateSet, now: i64) -> (CertificateSet, Faults) {
         let mut set = CertificateSet::default();
         let mut faults = Faults::new();
@@ -265,7 +271,8 @@ impl Certificates {
             faults.insert("(number)".into(), fault);
         }
         if set.pairs.is_empty() && !former.pairs.is_empty() {
-            // Whoever removed them all did not mean to stop TLS: mail servers would send in clear from now on.
+            // Keep the old certificates if all were removed. Turning TLS off would make mail
+            // servers send in plaintext.
             faults.insert(
                 TOP_LEVEL_NAME.into(),
                 format!("{} is empty", self.dir.display()),
@@ -300,7 +307,7 @@ impl Certificates {
             .keys()
             .filter(|name| !set.pairs.contains_key(*name))
         {
-            // A gauge cannot be taken back; zero is no time at which anything expires.
+            // A gauge cannot be removed, so use zero to mean "not in use".
             expiry(name).set(0.0);
         }
         for (name, pair) in &set.pairs {
@@ -323,7 +330,7 @@ impl Certificates {
         *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(set);
     }
 
-    /// The certificate for a client that asks for `name` and can verify these signatures.
+    /// Selects the certificate for a client's SNI `name` and supported signature schemes.
     fn key_for(
         &self,
         name: Option<&str>,
@@ -361,7 +368,8 @@ fn unix_now() -> i64 {
 }
 
 impl CertificateSet {
-    /// Everything that follows from the pairs at a time. `times`: when certificates that were read begin and end.
+    /// Computes the lookup order, default, flaws and next reload time. `times` holds the validity
+    /// bounds of the certificates that were read.
     fn rebuild_index(&mut self, default: &str, mut times: Vec<i64>, now: i64) {
         let rank = |pair: &Arc<CertificatePair>| !pair.is_valid(now);
         self.order = self.pairs.values().cloned().collect();
@@ -387,7 +395,8 @@ impl CertificateSet {
         self.next_change = times.into_iter().filter(|time| *time >= now).min();
     }
 
-    /// The pair for a name: one that has it, then one with a wildcard for it (RFC 6125 section 6.4.3), then the default.
+    /// Selects the pair for a name: exact match, then wildcard (RFC 6125 section 6.4.3), then the
+    /// default.
     fn choose(&self, name: Option<&str>) -> Option<&Arc<CertificatePair>> {
         let wanted = name.map(str::to_ascii_lowercase);
         let of = |name: &str| self.order.iter().find(|pair| pair.has_name(name));

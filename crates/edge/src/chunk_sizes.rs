@@ -1,24 +1,26 @@
-//! How small the chunks of one message may be. Pure.
+//! Computes the minimum chunk size for a message. No I/O.
 
 use crate::append::CHUNK_BYTES_MAX;
 
-/// Chunks of a message that the queue takes (its `CHUNKS_MAX`: the message's row names each of them).
+/// Maximum chunks per message. Matches the queue's limit, since the message's row lists every
+/// chunk.
 pub const CHUNKS_MAX: u32 = 256;
-/// Chunks that may have any size: most messages never need more, and for them memory is given back as soon as it is short.
+/// Number of initial chunks that may have any size. Most messages need no more, so they can release
+/// memory as soon as it runs low.
 const UNRESTRICTED_CHUNKS: u32 = 64;
-/// Chunks that are left for what comes unforeseen: the rest at the final dot, and a cut because of time.
+/// Chunks reserved for the remainder at the final dot and for time-triggered flushes.
 const RESERVED_CHUNKS: u32 = 8;
 
-/// The chunks of a message on its way.
+/// Tracks the chunks sent for one message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChunkSizes {
-    /// Octets that may still come.
+    /// Bytes left until the maximum message size.
     left: u64,
     cut: u32,
 }
 
 impl ChunkSizes {
-    /// None yet; `max_bytes`: of the whole message.
+    /// Creates a tracker for a message of at most `max_bytes` bytes.
     pub fn new(max_bytes: u64) -> ChunkSizes {
         ChunkSizes {
             left: max_bytes,
@@ -26,14 +28,14 @@ impl ChunkSizes {
         }
     }
 
-    /// A chunk went to the queue.
+    /// Records a chunk sent to the queue.
     pub fn cut(&mut self, bytes: usize) {
         self.left = self.left.saturating_sub(bytes as u64);
         self.cut += 1;
     }
 
-    /// Octets that the next chunk must have, unless it is the last: with smaller ones a message of the largest size would
-    /// need more chunks than there are.
+    /// Returns the minimum size of the next chunk, unless it is the last. With smaller chunks, a
+    /// maximum-size message would exceed the chunk limit.
     pub fn min_size(&self) -> usize {
         if self.cut < UNRESTRICTED_CHUNKS {
             return 0;

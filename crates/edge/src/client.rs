@@ -1,4 +1,5 @@
-//! Whose address a connection has: the client's own, or that of a proxy or a balancer, which no network may permit.
+//! Determines whether a connection's address is the client's own or a proxy's. Network rules must
+//! never match a proxy or load balancer.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -14,46 +15,48 @@ use tokio::time::timeout;
 
 use crate::proxy::{Header, Malformed, Parser};
 
-/// Octets of a connection that are looked at in one call. Most headers are smaller.
+/// Bytes peeked per call. Most PROXY headers are smaller.
 const PEEK_BYTES: usize = 512;
 
 /// Where clients' addresses come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddressSource {
-    /// It is stated.
+    /// The source is configured.
     Stated(ClientAddress),
-    /// It must be stated first: until then networks permit nobody.
+    /// The source is not configured, so network rules permit no client.
     Missing,
-    /// As [`AddressSource::Missing`], for a relay whose clients were permitted before: they are asked to come again.
+    /// Like [`AddressSource::Missing`], but defers instead of rejecting. For relays that previously
+    /// permitted their clients.
     MissingDefer,
 }
 
-/// What is known of an address.
+/// How a peer's address was obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// The connection has it, and no trusted proxy does.
+    /// The socket's peer address, which is not a trusted proxy.
     Connection,
-    /// A trusted proxy named it.
+    /// From a trusted proxy's PROXY header.
     Header,
-    /// It is that of a trusted proxy, which named nobody.
+    /// The address of a trusted proxy that named no client.
     Proxy,
-    /// It is that of a trusted proxy, which looks whether we are well.
+    /// The address of a trusted proxy making a health check.
     Probe,
 }
 
-/// Who calls, and where.
+/// The remote address and local listener of a connection.
 #[derive(Clone, Debug)]
 pub(crate) struct PeerInfo {
     pub client: SocketAddr,
     pub origin: Origin,
-    /// The address that it came to.
+    /// The listener's address.
     pub listener: Arc<str>,
-    /// The port of that.
+    /// The listener's port.
     pub port: u16,
 }
 
 impl PeerInfo {
-    /// The address, if it is the client's own: what networks and bounds for each source are held against.
+    /// Returns the address if it is the client's own. Network rules and per-source limits match
+    /// against it.
     pub fn own_address(&self, source: AddressSource) -> Option<IpAddr> {
         let AddressSource::Stated(stated) = source else {
             return None;
@@ -66,12 +69,13 @@ impl PeerInfo {
         own.then(|| self.client.ip())
     }
 
-    /// The address is no trusted proxy's.
+    /// Returns true if the address is not a trusted proxy's.
     fn is_client(&self) -> bool {
         matches!(self.origin, Origin::Connection | Origin::Header)
     }
 
-    /// The address that sessions are counted by. What a trusted proxy names is a client's, whatever networks make of it.
+    /// Returns the address for per-source session limits. An address from a PROXY header always
+    /// counts, even if network rules ignore it.
     pub fn counted_address(&self, source: AddressSource) -> Option<IpAddr> {
         match self.origin {
             Origin::Header => Some(self.client.ip()),
@@ -80,7 +84,8 @@ impl PeerInfo {
         }
     }
 
-    /// What to say instead of `refusal` to a client whom a network would permit, if it were stated where addresses come from.
+    /// Replaces `refusal` with an explanation if a network rule would permit the client once the
+    /// address source is configured.
     pub fn explain(
         &self,
         source: AddressSource,
@@ -106,10 +111,10 @@ impl PeerInfo {
     }
 }
 
-/// Why a trusted proxy's connection ends before its first session.
+/// Why no PROXY header could be read from a trusted proxy.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ProxyHeaderError {
-    /// It closed without a word, as balancers do that look whether a port is open.
+    /// The peer closed without sending anything, as in a load balancer's TCP health check.
     #[error("it closed the connection at once")]
     Probe,
     #[error(transparent)]
@@ -120,7 +125,7 @@ pub(crate) enum ProxyHeaderError {
     Cut,
 }
 
-/// Reads a header, and nothing of what follows it.
+/// Reads a PROXY header without consuming any bytes after it.
 pub(crate) async fn read_header(
     socket: &mut TcpStream,
     time_limit: Duration,
@@ -129,7 +134,7 @@ pub(crate) async fn read_header(
     let header = async {
         let (mut parser, mut buf) = (Parser::default(), [0; PEEK_BYTES]);
         loop {
-            // An error is a reset: nobody is there any more either.
+            // Treat an error as a reset: the peer is gone.
             let peeked = socket.peek(&mut buf).await.unwrap_or_default();
             if peeked == 0 {
                 return Err(if began {
@@ -142,7 +147,7 @@ pub(crate) async fn read_header(
             let (taken, header) = match parser.feed(&buf[..peeked]) {
                 Ok(fed) => fed,
                 Err(malformed) => {
-                    // What is left unread would turn our reply into a reset.
+                    // Unread data would make the close send a TCP reset and lose our reply.
                     let _ = socket.try_read(&mut buf);
                     return Err(malformed.into());
                 }
@@ -159,7 +164,8 @@ pub(crate) async fn read_header(
         .unwrap_or(Err(ProxyHeaderError::Late(time_limit)))
 }
 
-/// The first octets of a client that begins with a TLS handshake, without taking them; none when it left.
+/// Peeks at the first bytes of an implicit TLS connection. Returns no bytes if the client
+/// disconnected.
 pub(crate) async fn peek_first_bytes(
     socket: &TcpStream,
     time_limit: Duration,

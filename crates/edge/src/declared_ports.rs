@@ -1,5 +1,5 @@
-//! Opens and closes the ports that an EdgePool declares, on the addresses where the node was told to listen. Pods do not need this: the
-//! operator gives them every port as a flag.
+//! Opens and closes the ports that an EdgePool declares, on the addresses where the node was told
+//! to listen. Pods do not need this: the operator gives them every port as a flag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -20,7 +20,8 @@ const RETRY: Duration = Duration::from_secs(5);
 /// An address, and whether connections there begin with TLS.
 type Port = (SocketAddr, bool);
 
-/// Follows the configuration until the node drains. `fixed`: the addresses of the command line, which stay as they are.
+/// Keeps listeners in sync with the config until the node drains. The command-line addresses in
+/// `fixed` are never changed.
 pub(crate) async fn follow(
     node: Arc<Node>,
     fixed: Vec<SocketAddr>,
@@ -37,7 +38,7 @@ pub(crate) async fn follow(
                 open.insert(port, task);
                 continue;
             }
-            // Its sessions are tasks of their own, and go on.
+            // The listener's sessions run in their own tasks and continue.
             task.abort();
             let _ = task.await;
             tracing::info!(address = %port.0, "closed a listener that is no longer declared");

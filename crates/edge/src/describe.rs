@@ -1,7 +1,7 @@
-//! Metrics of an edge node: `/metrics` and `docs/reference/metrics.md` show these texts. A test holds every metric that the crate uses
-//! against this file.
+//! Edge metric descriptions for `/metrics` and `docs/reference/metrics.md`. A test checks that
+//! every metric the crate uses is listed.
 
-/// Name, labels with the values that they take where those are few, and meaning.
+/// A metric's name, labels (with their values, if few) and description.
 type Metric = (
     &'static str,
     &'static [(&'static str, &'static str)],
@@ -99,7 +99,7 @@ pub const COUNTERS: &[Metric] = &[
     ),
 ];
 
-/// Go up and down.
+/// Gauge descriptions.
 pub const GAUGES: &[Metric] = &[
     (
         "postroad_certificate_expiry_timestamp_seconds",
@@ -119,7 +119,7 @@ pub const GAUGES: &[Metric] = &[
     ("postroad_open_sessions", &[], "Open SMTP sessions."),
 ];
 
-/// Distributions.
+/// Histogram descriptions.
 pub const HISTOGRAMS: &[Metric] = &[
     (
         "postroad_append_seconds",
@@ -138,7 +138,7 @@ pub const HISTOGRAMS: &[Metric] = &[
     ),
 ];
 
-/// Tells the recorder that is installed.
+/// Registers the descriptions with the installed metrics recorder.
 pub fn describe_metrics() {
     for (name, _, meaning) in COUNTERS {
         metrics::describe_counter!(*name, *meaning);

@@ -1,4 +1,5 @@
-//! The header block of mail that is inspected: where it ends, and the results in it that claim to be ours. Pure.
+//! Finds the end of a header block and removes forged `Authentication-Results` fields that claim to
+//! be ours. No I/O.
 
 use mail::header::{HeaderScanner, HeaderSummary, field_name};
 use mail::limits::HEADER_BYTES_MAX;
@@ -6,10 +7,11 @@ use memchr::{memchr, memmem, memrchr};
 
 const RESULTS: &[u8] = b"authentication-results";
 
-/// Octets of the header block with its empty line; `None`: more must come. `searched`: octets of `content` that an earlier call saw.
+/// Returns the length of the header block including its empty line, or `None` if more data is
+/// needed. An earlier call already scanned the first `searched` bytes.
 ///
-/// A line that is no field does not end the block here, because some readers go on behind it. Where there is no empty line that all
-/// readers would agree on, one is put in.
+/// An invalid field line does not end the block, because some parsers continue past it. If there is
+/// no empty line that all parsers would agree on, one is inserted.
 pub(crate) fn end_of_header(content: &mut Vec<u8>, searched: usize) -> Option<usize> {
     // Such a line would continue the field that we put before it (RFC 5322 section 2.2.3).
     if is_continuation_line(content) {
@@ -25,7 +27,7 @@ pub(crate) fn end_of_header(content: &mut Vec<u8>, searched: usize) -> Option<us
     if content.len() <= HEADER_BYTES_MAX {
         return None;
     }
-    // So many octets of fields are refused, so a text has begun without an empty line.
+    // A header this large would be rejected, so the body must have started without an empty line.
     let lines = memrchr(b'\n', content).map_or(0, |at| at + 1);
     let fields = summary(&content[..lines]).size;
     Some(insert_empty_line(content, fields))
@@ -41,7 +43,8 @@ pub(crate) fn is_continuation_line(text: &[u8]) -> bool {
     matches!(text.first(), Some(b' ' | b'\t'))
 }
 
-/// The block without the `Authentication-Results` fields that carry `id` (RFC 8601 section 5), and how many those were. `None`: it has none.
+/// Removes `Authentication-Results` fields that carry `id` (RFC 8601 section 5). Returns the new
+/// block and the number removed, or `None` if there are none.
 pub(crate) fn without_forged(block: &[u8], id: &str) -> Option<(Vec<u8>, u64)> {
     let (mut kept, mut removed) = (Vec::new(), 0);
     let (mut at, mut copied) = (0, 0);
@@ -60,7 +63,7 @@ pub(crate) fn without_forged(block: &[u8], id: &str) -> Option<(Vec<u8>, u64)> {
     })
 }
 
-/// A line with those that continue it.
+/// Returns the first line with its continuation lines.
 fn first_field(text: &[u8]) -> &[u8] {
     let mut end = 0;
     while end == 0 || is_continuation_line(&text[end..]) {
@@ -78,10 +81,10 @@ fn is_forged(field: &[u8], id: &str) -> bool {
             .is_some_and(|colon| verify::claims_authserv_id(&field[colon + 1..], id))
 }
 
-/// What a block says that was changed after the session had read it.
+/// Recomputes the summary of a header block that was modified after the session parsed it.
 pub(crate) fn summary(block: &[u8]) -> HeaderSummary {
     let mut scanner = HeaderScanner::new(usize::MAX);
-    // Nothing is above that limit.
+    // Cannot fail with an unlimited size.
     let _ = scanner.push(block);
     scanner.finish()
 }
@@ -90,7 +93,7 @@ pub(crate) fn summary(block: &[u8]) -> HeaderSummary {
 mod tests {
     use super::*;
 
-    /// The block, when the content comes in pieces of so many octets.
+    /// Returns the header block found when `content` arrives in `piece`-byte pieces.
     fn block(content: &str, piece: usize) -> Option<String> {
         let mut received = Vec::new();
         content.as_bytes().chunks(piece).find_map(|piece| {

@@ -1,12 +1,15 @@
-//! Content that stays at the edge until more of it has come: a header block that is inspected or repaired, or a whole message for milters.
+//! Memory accounting for content that must be buffered at the edge: a header block being inspected
+//! or repaired, or a whole message for milters.
 //!
-//! Content that streams gives its memory back before it waits for more. Held content cannot, so messages that are each half there could
-//! wait for each other for ever. Two rules prevent that:
+//! Streamed content releases its memory before waiting for more. Buffered content cannot, so partly
+//! received messages could deadlock. Two rules prevent that:
 //!
-//! - All held content together takes half of the node's memory at most. The other half always comes free again.
-//! - When that half is used up, one message at a time goes on without being counted. So the bound is the node's memory and one message.
+//! - Buffered content uses at most half of the node's memory budget. The other half is always
+//!   released eventually.
+//! - When that half is exhausted, one message at a time proceeds uncounted. The total is thus
+//!   bounded by the budget plus one message.
 //!
-//! A header block of ordinary size is not counted, so mail that streams does not depend on that half.
+//! A header block of ordinary size is not counted, so streamed mail does not depend on that half.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,34 +19,38 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use crate::append_core::CHUNK_BYTES_MAX;
 use crate::memory::{ALLOCATION_UNIT, MemoryBudget, MemoryReservation};
 
-/// Bytes of an unfinished header block that a session keeps without counting them, like its read buffer. Most blocks have under 10 KiB.
+/// Bytes of an unfinished header block that a session keeps without counting them, like its read
+/// buffer. Most blocks have under 10 KiB.
 pub(crate) const HEADER_BYTES_FREE: usize = 16 << 10;
 
-/// How long a message waits for memory before it is deferred. A client waits three minutes for us to read on (RFC 5321 section 4.5.3.2.5).
+/// How long a message waits for memory before it is deferred. A client waits three minutes for us
+/// to read on (RFC 5321 section 4.5.3.2.5).
 const WAIT_MAX: Duration = Duration::from_secs(150);
 
-/// Octets that a message must grow by between two looks to keep its memory while that is short: with a look every two minutes, 9 kB a second.
+/// Minimum growth in bytes between two checks for a message to keep its memory under pressure. With
+/// a check every two minutes, this is 9 kB/s.
 const GROWTH_BYTES_MIN: usize = CHUNK_BYTES_MAX;
 
-/// The part of a node's memory that may be held.
+/// The part of the node's memory budget available for buffered content.
 #[derive(Clone, Debug)]
 pub(crate) struct BufferBudget {
     memory: MemoryBudget,
-    /// In grains.
+    /// Available memory, in units of `ALLOCATION_UNIT`.
     free: Arc<Semaphore>,
-    /// One permit: the right to go on without being counted.
+    /// A single permit that lets one message proceed uncounted.
     overdraft: Arc<Semaphore>,
 }
 
-/// One message's content. Its memory is given back when this is dropped, also if the content was taken out.
+/// Buffered content of one message. Its reservation is released on drop, even if the content was
+/// moved out.
 #[derive(Debug)]
 pub(crate) struct BufferedContent {
     pub content: Vec<u8>,
     budget: BufferBudget,
     reservation: Reservation,
-    /// Bytes that were last asked for. They may be kept outside of `content`.
+    /// Size of the last reservation request. The bytes may be stored outside `content`.
     reserved_bytes: usize,
-    /// When its growth was last looked at, and its octets then.
+    /// Time of the last progress check, and the size in bytes at that time.
     last_check: (Instant, usize),
 }
 
@@ -54,7 +61,7 @@ enum Reservation {
 }
 
 impl BufferBudget {
-    /// Of a memory that nobody uses yet.
+    /// Creates the budget. `memory` must still be unused.
     pub fn new(memory: &MemoryBudget) -> BufferBudget {
         BufferBudget {
             memory: memory.clone(),
@@ -63,7 +70,7 @@ impl BufferBudget {
         }
     }
 
-    /// Nothing yet.
+    /// Returns an empty buffer.
     pub fn hold(&self) -> BufferedContent {
         BufferedContent {
             content: Vec::new(),
@@ -76,7 +83,7 @@ impl BufferBudget {
 }
 
 impl BufferedContent {
-    /// Counts so many octets as held, and waits for memory if it must; false: none came in time.
+    /// Grows the reservation to `size` bytes, waiting if necessary. Returns false on timeout.
     pub async fn reserve(&mut self, size: usize) -> bool {
         self.reserved_bytes = size;
         let Reservation::Counted(permits, share) = &mut self.reservation else {
@@ -113,12 +120,13 @@ impl BufferedContent {
         true
     }
 
-    /// When its growth was last looked at.
+    /// Returns the time of the last progress check.
     pub fn last_check(&self) -> Instant {
         self.last_check.0
     }
 
-    /// Looks at its growth. True: it keeps memory from others and hardly grows, so it should be given up.
+    /// Checks progress. Returns true if memory is exhausted and the message has barely grown, so it
+    /// should be aborted.
     pub fn check_stalled(&mut self, now: Instant) -> bool {
         let size = self.content.len().max(self.reserved_bytes);
         let (_, before) = std::mem::replace(&mut self.last_check, (now, size));
@@ -127,7 +135,7 @@ impl BufferedContent {
     }
 }
 
-/// How a wait ended.
+/// The result of waiting for memory.
 enum WaitOutcome {
     Memory(OwnedSemaphorePermit),
     Overdraft(OwnedSemaphorePermit),

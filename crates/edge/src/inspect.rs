@@ -1,5 +1,6 @@
-//! Content that is looked at on its way in. Its header block is held until it is complete, shown to the verifier as it came, and cleared of
-//! forged results. The body is hashed as it streams on, unless the whole message has to wait for the final dot.
+//! Inspects incoming content. The header block is buffered until complete, passed unmodified to the
+//! verifier, then stripped of forged results. The body is hashed as it streams, unless the whole
+//! message must be buffered until the final dot.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,31 +14,31 @@ use crate::forged;
 use crate::held::{BufferedContent, HEADER_BYTES_FREE};
 use crate::submitted::Header;
 
-/// What is done with a message beyond queueing it.
+/// The checks and modifications to apply to a message before queueing it.
 pub(crate) struct InspectionPlan {
     /// Our authserv-id (RFC 8601 section 2.5).
     pub id: Arc<str>,
-    /// Fields that carry it are removed.
+    /// Whether to remove `Authentication-Results` fields that carry our authserv-id.
     pub removes_forged: bool,
     pub verification: Option<Box<Verification>>,
-    /// Fields that name the block lists which have the client.
+    /// Header fields naming the block lists that list the client.
     pub block_list_fields: String,
     pub milters: Vec<milter::Milter>,
 }
 
-/// A message that has a plan.
+/// State of a message under inspection.
 pub(crate) struct Inspection {
     pub plan: InspectionPlan,
-    /// What has not gone on to the queue; `None`: content streams.
+    /// Content not yet sent to the queue. `None` once content is streaming.
     pub held: Option<BufferedContent>,
-    /// What the header block says, if it was changed.
+    /// The new header summary, if the header block was modified.
     pub header: Option<HeaderSummary>,
     in_body: bool,
     holds_all: bool,
 }
 
 impl Inspection {
-    /// Takes content that must stay here for now; false: there is no memory for it.
+    /// Buffers content. Returns false if no memory is available.
     async fn hold(&mut self, content: &[u8]) -> bool {
         let Some(held) = &mut self.held else {
             return true;
@@ -68,12 +69,12 @@ impl Inspection {
         }
     }
 
-    /// The first `end` octets of what is held are the header block.
+    /// Processes the complete header block, which is the first `end` buffered bytes.
     fn on_header_complete(&mut self, end: usize) {
         self.in_body = true;
         let Some(held) = &mut self.held else { return };
         let (block, body) = held.content.split_at(end);
-        // Before anything is removed: a signature may cover it.
+        // Verify before removing any field, since a signature may cover it.
         if let Some(verification) = &mut self.plan.verification {
             verification.header(block, unix_millis() / 1000);
             verification.body(body);
@@ -89,10 +90,11 @@ impl Inspection {
 }
 
 impl IncomingMessage {
-    /// Before any content.
+    /// Starts inspection. Call before passing any content.
     pub fn inspect(&mut self, plan: InspectionPlan) {
         let adds_fields = plan.verification.is_some() || !plan.block_list_fields.is_empty();
-        // Without heads our fields lead the first chunk, so that cannot go before the final dot.
+        // If the queue cannot store our fields separately, they start the first chunk, which must
+        // then wait for the final dot.
         let holds_all = !plan.milters.is_empty() || adds_fields && !self.supports_split_messages();
         self.inspection = Some(Box::new(Inspection {
             plan,
@@ -103,7 +105,7 @@ impl IncomingMessage {
         }));
     }
 
-    /// Takes content whose header is in order.
+    /// Inspects and forwards content whose header needs no further repair.
     pub(crate) async fn pass(&mut self, content: &[u8]) {
         let mut released = None;
         if let Some(inspection) = &mut self.inspection {
@@ -121,7 +123,7 @@ impl IncomingMessage {
         self.buffer_content(released.unwrap_or(content)).await;
     }
 
-    /// What is held of it at present.
+    /// Returns the message's currently buffered content.
     pub(crate) fn held(&self) -> Option<&BufferedContent> {
         match &self.header {
             Header::Collecting(_, Some(held)) => Some(held),
@@ -129,7 +131,7 @@ impl IncomingMessage {
         }
     }
 
-    /// Defers the message if what is held of it is in the way of others.
+    /// Defers the message if it has stalled while holding memory that others need.
     pub(crate) fn defer_if_stalled(&mut self, now: Instant) {
         let held = match &mut self.header {
             Header::Collecting(_, Some(held)) => Some(&mut **held),
@@ -140,7 +142,8 @@ impl IncomingMessage {
         }
     }
 
-    /// All content came. `None`: the message had no plan, or has failed already.
+    /// Finishes inspection after the last content. Returns `None` if the message was not inspected
+    /// or has already failed.
     pub fn end_inspection(&mut self) -> Option<Box<Inspection>> {
         let mut inspection = self.inspection.take()?;
         if !inspection.in_body {

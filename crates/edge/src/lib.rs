@@ -86,21 +86,21 @@ pub enum EdgeError {
         "cannot listen on {address}: {source}; is another program listening there, or is the port below 1024?"
     )]
     Listen {
-        /// Where.
+        /// The listen address.
         address: SocketAddr,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Connections that begin with TLS need a certificate, and so do mails that need STARTTLS.
+    /// Implicit TLS or required STARTTLS is configured without a certificate.
     #[error("TLS is wanted but there is no certificate; name a directory of them (--tls)")]
     NoCertificate,
-    /// The TLS library refuses its own settings: a defect.
+    /// The TLS library rejected its configuration, which is a bug.
     #[error("TLS cannot be set up: {0}")]
     Tls(io::Error),
     /// The CAs for recipient checks cannot be used.
     #[error(transparent)]
     Ca(#[from] tls_client::CaError),
-    /// Nothing to do.
+    /// No listen address is configured.
     #[error("no listen address is configured; name at least one")]
     NoListener,
 }
@@ -114,8 +114,8 @@ pub struct Edge {
     sessions: TaskTracker,
 }
 
-/// Binds all listeners and starts to accept. Must be called inside a tokio runtime. When `shutdown` is cancelled the node
-/// stops accepting and tells its sessions; [`Edge::drained`] waits for them.
+/// Binds all listeners and starts to accept. Must be called inside a tokio runtime. When `shutdown`
+/// is cancelled the node stops accepting and tells its sessions; [`Edge::drained`] waits for them.
 pub fn start(
     config: Config,
     queue: QueueClient,
@@ -202,7 +202,7 @@ pub fn start(
     })
 }
 
-/// [`start`], and then until `shutdown` is cancelled and the sessions ended.
+/// Calls [`start`], then waits until `shutdown` is cancelled and all sessions have ended.
 pub async fn run(
     config: Config,
     queue: QueueClient,
@@ -214,18 +214,20 @@ pub async fn run(
 }
 
 impl Edge {
-    /// Where it listens, in the order of [`Config::listen`] and then of [`Config::listen_tls`], with the ports that were taken for 0.
+    /// Returns the bound addresses, in the order of [`Config::listen`] then [`Config::listen_tls`],
+    /// with port 0 resolved.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }
 
-    /// Whether it should get connections.
+    /// Returns a receiver for the node's readiness.
     pub fn readiness(&self) -> watch::Receiver<Readiness> {
         self.readiness.clone()
     }
 
-    /// Waits for the shutdown and then for the SMTP sessions: a message in progress gets its reply, an idle session 421 4.3.2.
-    /// Those that are left after the drain time are cut off; their clients send again.
+    /// Waits for the shutdown and then for the SMTP sessions: a message in progress gets its reply,
+    /// an idle session 421 4.3.2. Those that are left after the drain time are cut off; their
+    /// clients send again.
     pub async fn drained(self) {
         self.node.draining.cancelled().await;
         self.accepting.close();
@@ -251,7 +253,8 @@ impl Edge {
     }
 }
 
-/// What is behind a lock. Nothing here is changed in two steps, so what a thread left that panicked is whole.
+/// Locks a mutex, ignoring poisoning. All updates here are single steps, so a panic leaves the data
+/// consistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

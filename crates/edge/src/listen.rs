@@ -1,4 +1,4 @@
-//! The accept loop: permits, who the client is, and how the node leaves.
+//! The accept loop: session limits, client identification and shutdown.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
@@ -17,11 +17,13 @@ use crate::proxy::{self, Header};
 use crate::session::SessionDriver;
 use crate::tls;
 
-/// After a failed accept (no file descriptors, most likely) others get time to end.
+/// Pause after a failed accept, most likely from a lack of file descriptors, so that other
+/// connections can close.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How long a starting edge leaves connections in the backlog until a queue node has said which format is in force. Without that it
-/// assumes the oldest: no DSN, and one tenant in a transaction. A queue node that is there answers within milliseconds.
+/// How long a starting edge leaves connections in the backlog while it waits for the queue's format
+/// version. Without it, the edge assumes the oldest format: no DSN, and one tenant per transaction.
+/// A live queue node answers within milliseconds.
 const QUEUE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A listening socket.
@@ -31,7 +33,7 @@ pub(crate) struct Listener {
     /// For logs and origins.
     name: Arc<str>,
     port: u16,
-    /// TLS begins with the connection.
+    /// The listener uses implicit TLS.
     implicit: bool,
 }
 
@@ -51,7 +53,7 @@ impl Listener {
 /// Accepts until the node drains; the listening socket is closed on return.
 pub(crate) async fn accept(node: Arc<Node>, listener: Listener, sessions: TaskTracker) {
     let reached = node.appender.queue.ready(QUEUE_WAIT_TIMEOUT);
-    // Readiness reports a queue that is away.
+    // An unreachable queue is reported through readiness.
     let _ = node.draining.run_until_cancelled(reached).await;
     let accept = || node.draining.run_until_cancelled(listener.socket.accept());
     while let Some(accepted) = accept().await {
@@ -99,7 +101,7 @@ fn admit_connection(
     sessions.spawn(session);
 }
 
-/// Counts a session for its client, if that is known.
+/// Counts the session against the per-source limit if the client's address is known.
 fn count(node: &Node, mut permit: Permit, peer: &PeerInfo) -> Result<Permit, Exceeded> {
     if let Some(client) = peer.counted_address(node.address_source()) {
         permit.count_for(client, node.settings().connections_per_source)?;
@@ -122,7 +124,7 @@ async fn begin(
         match header {
             Ok(Header::Client(client)) => {
                 peer.client = client;
-                // A proxy may stand behind another one, and name that.
+                // With chained proxies, the header may name another proxy.
                 if !node.proxies().contains(client.ip()) {
                     peer.origin = Origin::Header;
                 }
@@ -137,7 +139,7 @@ async fn begin(
         }
     }
     metrics::counter!("postroad_sessions_total").increment(1);
-    // Lines that people read name the client themselves.
+    // Debug level is enough: user-facing log lines include the client themselves.
     let span = tracing::debug_span!("accept", client = %peer.client);
     let session = run_session(node.clone(), socket, peer, implicit).instrument(span);
     let _ = node.cut_off.run_until_cancelled(session).await;
@@ -150,7 +152,7 @@ async fn run_session(node: Arc<Node>, socket: TcpStream, peer: PeerInfo, implici
     };
     let client = peer.client.ip();
     let handshake = match client::peek_first_bytes(&socket, node.config.handshake_timeout).await {
-        // Whoever looks whether the port is open says nothing.
+        // A TCP health check sends nothing.
         Ok(first) if first.is_empty() => return,
         Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return,
         Ok(first) if proxy::begins_header(&first) => Err(io::Error::other(proxy::NOT_TRUSTED)),
@@ -169,7 +171,7 @@ async fn run_session(node: Arc<Node>, socket: TcpStream, peer: PeerInfo, implici
     }
 }
 
-/// Ends the connection of a trusted proxy that does not say for whom it connects.
+/// Closes a trusted proxy's connection that lacks a valid PROXY header.
 fn reject_missing_header(
     socket: TcpStream,
     peer: &PeerInfo,
@@ -186,7 +188,7 @@ fn reject_missing_header(
         "connection closed: proxyProtocol.trustedNetworks holds this address, so it must begin with a PROXY protocol header; \
          set clientAddress to Unknown until the proxy sends them, or its clients can send their own"
     );
-    // A client that waits for its greeting hears why there is none, and comes again when it is mended.
+    // Tell a client waiting for the greeting what is wrong, so that it retries later.
     reply_and_close(socket, &Reply::proxy_header_missing(), silent);
 }
 
@@ -196,14 +198,14 @@ fn refuse(socket: TcpStream, client: SocketAddr, exceeded: Exceeded, silent: boo
     reply_and_close(socket, &Reply::too_many_sessions(), silent);
 }
 
-/// Says one reply without a task: the socket's buffer is empty, so the one write never waits. Where TLS comes first nothing can be
-/// said for as little.
+/// Writes one reply and closes, without a task: the socket buffer is empty, so the write never
+/// blocks. `silent` skips the reply on implicit TLS, where it would need a handshake.
 fn reply_and_close(socket: TcpStream, reply: &Reply, silent: bool) {
     if silent {
         return;
     }
     if let Ok(mut socket) = socket.into_std() {
-        // Who is refused has no claim to hear it.
+        // Best effort: the client is being rejected anyway.
         let _ = socket.write_all(&reply.to_bytes());
         let _ = socket.shutdown(std::net::Shutdown::Write);
     }

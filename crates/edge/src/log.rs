@@ -1,4 +1,4 @@
-//! What the log says of mail at the edge: one line for each accepted message, one for each refusal.
+//! Edge logging: one line per accepted message and one per rejection.
 
 use mail::{AddressDetail, Envelope, Mailbox, Reply, ReversePath, Ulid};
 use policy::Refusal;
@@ -7,16 +7,16 @@ use smtp::server::{Commit, Rejection};
 
 use crate::client::PeerInfo;
 
-/// Recipients of a message that are named; how many there are is said too.
+/// Maximum recipients listed in a log line. The total count is logged too.
 const RECIPIENTS_NAMED_MAX: usize = 10;
 
-/// What the checks of a message found. What was not checked is left out of its line.
+/// Check results for a message's log line. Checks that did not run are omitted.
 #[derive(Debug, Default)]
 pub(crate) struct Findings {
     pub spf: Option<&'static str>,
     pub dkim: Option<&'static str>,
     pub dmarc: Option<&'static str>,
-    /// The first list that has the client.
+    /// The first block list that lists the client.
     pub block_list: Option<String>,
     /// The last milter that did not accept, and what it did.
     pub milter: Option<String>,
@@ -31,7 +31,7 @@ pub(crate) struct Log<'a> {
 }
 
 impl Log<'_> {
-    /// The queue has the message, and the client was told 250.
+    /// Logs a message that was queued and acknowledged with 250.
     pub fn accepted(
         &self,
         id: Ulid,
@@ -61,7 +61,7 @@ impl Log<'_> {
         );
     }
 
-    /// The queue does not have the message, and the client was told so.
+    /// Logs a message that was rejected instead of queued.
     pub fn not_queued(
         &self,
         id: Option<Ulid>,
@@ -89,7 +89,7 @@ impl Log<'_> {
         );
     }
 
-    /// The queue does not have the message, and the client was told 250, as a milter wanted.
+    /// Logs a message that a milter discarded. The client got 250.
     pub fn discarded(&self, id: Ulid, commit: &Commit, findings: &Findings) {
         let envelope = &commit.envelope;
         tracing::info!(
@@ -105,7 +105,7 @@ impl Log<'_> {
         );
     }
 
-    /// Whether the queue has the message is not known, and the client was told nothing.
+    /// Logs an append with an unknown outcome. The client got no reply.
     pub fn unknown(&self, id: Ulid, commit: &Commit) {
         let envelope = &commit.envelope;
         tracing::warn!(
@@ -117,7 +117,7 @@ impl Log<'_> {
         );
     }
 
-    /// A login failed. The client was told less.
+    /// Logs a failed login, in more detail than the client gets.
     pub fn login_refused(&self, username: &str, mechanism: Option<Mechanism>, reason: &str) {
         tracing::info!(
             client = %self.peer.client.ip(),
@@ -128,7 +128,7 @@ impl Log<'_> {
         );
     }
 
-    /// A sender was refused by what is declared, or has reached a limit.
+    /// Logs a sender rejected by policy or a limit.
     pub fn sender_refused(&self, from: &ReversePath, refusal: &Refusal) {
         tracing::info!(
             client = %self.peer.client.ip(),
@@ -139,7 +139,7 @@ impl Log<'_> {
         );
     }
 
-    /// A recipient was refused by what is declared.
+    /// Logs a recipient rejected by policy.
     pub fn recipient_refused(&self, from: Option<&ReversePath>, to: &Mailbox, refusal: &Refusal) {
         tracing::info!(
             client = %self.peer.client.ip(),
@@ -151,7 +151,7 @@ impl Log<'_> {
         );
     }
 
-    /// A command or a message was refused by the rules of SMTP or by a limit.
+    /// Logs a command or message rejected by SMTP rules or a limit.
     pub fn refused(&self, from: Option<&ReversePath>, refused: &Rejection) {
         tracing::info!(
             client = %self.peer.client.ip(),

@@ -1,4 +1,5 @@
-//! Checks passwords: a few at once and on threads of their own, for each takes some milliseconds of CPU.
+//! Verifies passwords on blocking threads with limited concurrency, since each check takes
+//! milliseconds of CPU.
 
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex};
@@ -13,23 +14,24 @@ use tokio::task::JoinError;
 
 use crate::lock;
 
-/// Verifiers that an account has at most: those of two passwords, while one is changed.
+/// Maximum verifiers per account: two, during password rotation.
 const VERIFIERS_MAX: usize = 2;
-/// How long a password that was right is known again. Its check takes some three times the CPU of all else of a session under TLS, and many
-/// applications log in for each message.
+/// How long a correct password is cached. A check costs about three times the CPU of the rest of a
+/// TLS session, and many applications log in for each message.
 const CACHE_TTL: Duration = Duration::from_secs(300);
-/// Passwords that are remembered, some 50 octets each.
+/// Maximum cached passwords, about 50 bytes each.
 const CACHE_ENTRIES_MAX: usize = 20_000;
 
-/// What all sessions of a node share of logins.
+/// Login state shared by all sessions of a node.
 pub(crate) struct Logins {
-    /// Half of the CPUs at most: mail goes on whatever passwords are tried.
+    /// Limits checks to half of the CPUs, so password guessing cannot stall mail.
     permits: Arc<Semaphore>,
     /// Accounts with expensive verifiers wait here instead, so that they delay only each other.
     expensive_permits: Arc<Semaphore>,
-    /// Which passwords were right, by their HMAC with the verifier that knew them: one that is the account's no more is not found.
+    /// Cache of correct passwords, keyed by the HMAC of verifier and password. Entries for a
+    /// removed verifier never match.
     verified: Mutex<RecentCache<[u8; 32], ()>>,
-    /// By chance, and known to this process alone.
+    /// Random per-process HMAC key.
     key: hmac::Key,
     pub failed: Mutex<FailedLogins>,
 }
@@ -47,7 +49,8 @@ impl Logins {
         }
     }
 
-    /// The account's verifier that matches this password. A wrong password takes the same time whether or not the account exists.
+    /// The account's verifier that matches this password. A wrong password takes the same time
+    /// whether or not the account exists.
     ///
     /// # Errors
     /// The check itself failed, which is a defect.
@@ -101,8 +104,9 @@ impl Logins {
     }
 }
 
-/// What SCRAM is told of an account: of one that does not exist a decoy. That is the same at all edges and after each start, as it is for
-/// accounts, because it comes from the cluster's id, which no client knows.
+/// Returns an account's SCRAM verifiers, or a decoy if it does not exist. Like a real verifier, the
+/// decoy is stable across edges and restarts: it derives from the cluster id, which clients do not
+/// know.
 pub(crate) fn verifiers(
     account: Option<&Account>,
     username: &str,

@@ -1,20 +1,20 @@
-//! The octets of message content that a node holds at once, shared among its SMTP sessions.
+//! The memory budget for message content, shared by a node's SMTP sessions.
 
 use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Memory is taken in pieces of this many octets, so that a small message asks once.
+/// Allocation unit in bytes, large enough that a small message reserves only once.
 pub(crate) const ALLOCATION_UNIT: usize = 16 << 10;
 
-/// All of it.
+/// A node's memory budget for message content.
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryBudget {
-    /// In grains.
+    /// Available memory, in units of `ALLOCATION_UNIT`.
     free: Arc<Semaphore>,
 }
 
-/// One message's part, given back when dropped.
+/// One message's memory reservation, released on drop.
 #[derive(Debug)]
 pub(crate) struct MemoryReservation {
     budget: MemoryBudget,
@@ -22,7 +22,8 @@ pub(crate) struct MemoryReservation {
 }
 
 impl MemoryBudget {
-    /// At least room for one chunk beside what may be held (see `held.rs`), or nothing larger could ever pass.
+    /// Creates a budget with room for at least one chunk besides buffered content (see `held.rs`).
+    /// Otherwise large messages could never pass.
     pub fn new(size: usize) -> MemoryBudget {
         let size = size.max(2 * crate::append::CHUNK_BYTES_MAX);
         MemoryBudget {
@@ -30,12 +31,12 @@ impl MemoryBudget {
         }
     }
 
-    /// Grains that nobody holds.
+    /// Returns the number of free allocation units.
     pub fn free_units(&self) -> usize {
         self.free.available_permits()
     }
 
-    /// A part that holds nothing yet.
+    /// Returns an empty reservation.
     pub fn share(&self) -> MemoryReservation {
         MemoryReservation {
             budget: self.clone(),
@@ -45,7 +46,7 @@ impl MemoryBudget {
 }
 
 impl MemoryReservation {
-    /// Takes what is missing to hold `size`, if it is free.
+    /// Grows the reservation to `size` bytes without waiting. Returns false if too little is free.
     pub fn try_grow(&mut self, size: usize) -> bool {
         let missing = self.missing(size);
         if missing == 0 {
@@ -58,7 +59,7 @@ impl MemoryReservation {
         true
     }
 
-    /// Takes what is missing to hold `size`, waiting for others to give it back.
+    /// Grows the reservation to `size` bytes, waiting for memory if necessary.
     pub async fn grow(&mut self, size: usize) {
         let missing = self.missing(size);
         metrics::counter!("postroad_memory_waits_total").increment(1);

@@ -1,4 +1,5 @@
-//! Hands a whole message to the declared milters, and counts what they say. The protocol is the crate `milter`.
+//! Runs a message through the configured milters and records their verdicts. The `milter` crate
+//! implements the protocol.
 
 use bytes::Bytes;
 use memchr::memmem;
@@ -8,13 +9,14 @@ use resource::{MilterAddress, MilterFailure, MilterSettings};
 use crate::forged;
 use crate::outages::Outages;
 
-/// Asks milters.
+/// Runs milters and tracks their outages.
 #[derive(Debug, Default)]
 pub(crate) struct Milters {
     outages: Outages,
 }
 
-/// Those that are declared for a message, in order. `submitted`: its client may relay.
+/// Returns the milters that apply to a message, in order. `submitted` is true if the client may
+/// relay.
 pub(crate) fn chain(declared: &[MilterSettings], submitted: bool) -> Vec<Milter> {
     let milter = |declared: &MilterSettings| Milter {
         name: declared.name.to_string(),
@@ -35,7 +37,7 @@ pub(crate) fn chain(declared: &[MilterSettings], submitted: bool) -> Vec<Milter>
 }
 
 impl Milters {
-    /// `bytes_max`: of a message whose body a milter replaces.
+    /// Runs the milter chain. `bytes_max` limits the message size if a milter replaces the body.
     pub async fn filter(
         &self,
         chain: &[Milter],
@@ -64,7 +66,8 @@ impl Milters {
     }
 }
 
-/// A header block without our own `fields`, which milters were shown in it; `None`: a milter changed them, so they stay as it left them.
+/// Removes our own `fields`, which were added for the milters, from a header block. Returns `None`
+/// if a milter changed them, in which case they stay.
 pub(crate) fn without_own(block: &[u8], fields: &[u8]) -> Option<Vec<u8>> {
     if fields.is_empty() {
         return None;

@@ -23,7 +23,7 @@ use crate::permit::Permits;
 
 pub(crate) struct Node {
     pub config: Config,
-    /// There are certificates, or there may be.
+    /// TLS config, present if certificates exist or may appear later.
     pub tls: Option<Arc<rustls::ServerConfig>>,
     pub appender: Appender,
     pub catalog: watch::Receiver<Option<Arc<Catalog>>>,
@@ -36,21 +36,21 @@ pub(crate) struct Node {
     pub milters: Milters,
     /// Checks passwords.
     pub logins: Logins,
-    /// What was sent in the last hour.
+    /// Usage counted against the hourly sending limits.
     pub hourly: Mutex<HourlyLimits>,
     /// No new sessions; those that exist end at their next command.
     pub draining: CancellationToken,
-    /// The drain time is over: sessions end where they stand.
+    /// Cancelled when the drain timeout expires. Aborts the remaining sessions.
     pub cut_off: CancellationToken,
 }
 
 impl Node {
-    /// What is declared now; `None`: no configuration has come yet.
+    /// Returns the current catalog, or `None` before the first config arrives.
     pub fn catalog(&self) -> Option<Arc<Catalog>> {
         self.catalog.borrow().clone()
     }
 
-    /// Bounds of this node: of the EdgePool that was declared, else its own.
+    /// Returns the EdgePool's settings, or the node's own if no pool is declared.
     pub fn settings(&self) -> EdgeSettings {
         let declared = self
             .catalog
@@ -74,14 +74,14 @@ impl Node {
         own.unwrap_or_else(|| self.settings().proxies)
     }
 
-    /// The address that networks are held against; `None`: the client's own is not known.
+    /// Returns the client address to match against network rules, or `None` if it is unknown.
     pub fn own_address(&self, peer: &PeerInfo) -> Option<IpAddr> {
         let own = peer.own_address(self.address_source());
-        // It may have become a proxy's since the session began.
+        // The address may have become a trusted proxy since the session began.
         own.filter(|own| !self.proxies().contains(*own))
     }
 
-    /// How much of people's addresses the log shows.
+    /// Returns how much of each email address is logged.
     pub fn log_addresses(&self) -> AddressDetail {
         let declared = || {
             let catalog = self.catalog.borrow();
@@ -91,15 +91,15 @@ impl Node {
         detail.unwrap_or_default()
     }
 
-    /// What this node calls itself, by what is declared now.
+    /// Returns the node's hostname under the current config.
     pub fn hostname(&self) -> Domain {
         let catalog = self.catalog.borrow();
         let hostname = self.config.hostname.at_edge(catalog.as_deref());
         Domain::parse(hostname.name).unwrap_or_else(|_| Domain::localhost())
     }
 
-    /// Who gets the mail for `recipient`, when that is the postmaster of this server: `RCPT TO:<Postmaster>`, or its
-    /// address at our own name (RFC 5321 section 4.5.1).
+    /// Returns the configured postmaster mailbox if `recipient` is `<Postmaster>` or the postmaster
+    /// at our own hostname (RFC 5321 section 4.5.1).
     pub fn postmaster(&self, recipient: &Mailbox) -> Option<Mailbox> {
         let Host::Domain(domain) = recipient.host() else {
             return None;
@@ -118,8 +118,8 @@ impl Node {
         }
     }
 
-    /// The relay is called so, and nobody has declared the domain for mail: delivery reports come from its postmaster, whatever
-    /// the pool's own name is. A return path domain needs a postmaster too.
+    /// Returns true if `domain` is the relay's hostname or a return path domain, and not an inbound
+    /// domain. Both need a postmaster: DSNs come from the relay's, whatever the pool's own name is.
     fn is_relay_domain(&self, domain: &Domain) -> bool {
         let catalog = self.catalog.borrow();
         let catalog = catalog.as_deref();
@@ -130,7 +130,7 @@ impl Node {
         })
     }
 
-    /// What is declared of the port that a client came to.
+    /// Returns the settings of the listener that the client connected to.
     pub fn listener(&self, peer: &PeerInfo) -> Arc<ListenerSettings> {
         let all = self.settings().listeners;
         let found = all.iter().find(|one| match self.config.is_pod {
@@ -153,7 +153,7 @@ impl Node {
         let certificates = self.config.certificates.as_ref();
         let usable = certificates.filter(|certificates| certificates.has_usable());
         match (self.config.starttls, usable) {
-            // Nothing is taken in clear, whether or not there is a certificate.
+            // Never accept plaintext, even if there is no certificate.
             (StartTlsPolicy::Required, _) => StartTls::Required,
             (StartTlsPolicy::Never, _) | (_, None) => StartTls::Off,
             (_, Some(usable)) => match listener.tls {
@@ -167,7 +167,7 @@ impl Node {
         }
     }
 
-    /// The settings of a session that begins now.
+    /// Builds the SMTP server config for a new session.
     pub fn smtp_config(&self, client: &policy::Client) -> Arc<smtp::server::Config> {
         let catalog = self.catalog();
         let any_login = self.config.any_login.then_some(LoginOffer {

@@ -1,21 +1,22 @@
-//! Which milters and block lists do not work at present, so that the log has a line when that begins and one when it ends.
+//! Tracks failing milters and block lists, so that each outage is logged once at its start and once
+//! at its end.
 
 use std::collections::HashSet;
 use std::sync::Mutex;
 
 use crate::lock;
 
-/// Names that somebody declared, so there are few.
+/// Names of the currently failing services. They come from the config, so the set stays small.
 #[derive(Debug, Default)]
 pub(crate) struct Outages(Mutex<HashSet<String>>);
 
 impl Outages {
-    /// It failed; true: that is news.
+    /// Records a failure. Returns true if this starts an outage.
     pub fn record_failure(&self, name: &str) -> bool {
         lock(&self.0).insert(name.to_owned())
     }
 
-    /// It worked; true: that is news.
+    /// Records a success. Returns true if this ends an outage.
     pub fn record_success(&self, name: &str) -> bool {
         lock(&self.0).remove(name)
     }

@@ -1,5 +1,5 @@
-//! How many SMTP sessions there may be, in all and from one source. A source is a client: an address that may be a balancer's
-//! is none.
+//! Limits SMTP sessions in total and per source. An address that may be a load balancer's does not
+//! count as a source.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -17,7 +17,7 @@ struct Counts {
     sources: HashMap<IpAddr, usize>,
 }
 
-/// Which bound was met.
+/// The session limit that was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exceeded {
     Total,
@@ -34,16 +34,16 @@ impl Exceeded {
     }
 }
 
-/// One SMTP session's place, given back when dropped.
+/// A slot for one SMTP session, released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     permits: Arc<Permits>,
-    /// Whom it counts for.
+    /// The source that the session is counted against.
     source: Option<IpAddr>,
 }
 
 impl Permits {
-    /// A place for a session, under a bound that may have changed since the last one.
+    /// Acquires a session slot. The limit `total` may differ between calls.
     pub fn take(self: &Arc<Permits>, total: usize) -> Result<Permit, Exceeded> {
         let mut counts = self.counts();
         if counts.total >= total {

@@ -1,38 +1,38 @@
-//! The PROXY protocol (haproxy.org, proxy-protocol.txt), versions 1 and 2: for whom a proxy connects. Octets in, a header out; no
-//! socket.
+//! I/O-free parser for PROXY protocol versions 1 and 2 (haproxy.org, `proxy-protocol.txt`).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// How a header of version 2 begins. No SMTP command and no TLS record begins so.
+/// Prefix of a version 2 header. No SMTP command or TLS record starts this way.
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
-/// How a header of version 1 begins.
+/// Prefix of a version 1 header.
 const V1_PREFIX: &[u8] = b"PROXY ";
-/// Octets of a header of version 1 with its line end (section 2.1).
+/// Maximum length of a version 1 header, including CRLF (section 2.1).
 const V1_BYTES_MAX: usize = 107;
-/// Octets of a header of version 2 before its addresses (section 2.2).
+/// Length of the fixed part of a version 2 header (section 2.2).
 const V2_FIXED_BYTES: usize = 16;
-/// Octets of two IPv6 addresses and two ports: all that is kept of what follows. The rest of a header (65,535 octets at most by its
-/// format) is read past.
+/// Length of two IPv6 addresses and two ports. The rest of a header, up to 65,535 bytes, is
+/// skipped.
 const ADDRESS_BYTES_MAX: usize = 36;
 
 const _: () = assert!(V2_FIXED_BYTES + ADDRESS_BYTES_MAX < V1_BYTES_MAX);
 
-/// What the log says of a header that nobody asked for: it is not read, because anybody can write one.
+/// Log message for a PROXY header from an untrusted peer. Such a header is not parsed, because
+/// anyone can forge one.
 pub(crate) const NOT_TRUSTED: &str = "the connection begins with a PROXY protocol header and does not come from a trusted proxy; \
      if it is one, add its address to the EdgePool's proxyProtocol.trustedNetworks (--proxy-trusted-networks)";
 
-/// For whom a proxy connects.
+/// A parsed PROXY header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Header {
-    /// For this client.
+    /// The proxied client's address.
     Client(SocketAddr),
-    /// For a client whose address it does not know, or that has none on the Internet.
+    /// The client's address is unknown or not an Internet address.
     Nobody,
-    /// For itself: it looks whether we are well.
+    /// The proxy's own connection, for a health check.
     Local,
 }
 
-/// Why the octets are no header.
+/// Why the input is not a valid PROXY header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Malformed {
     #[error("the connection did not begin with a PROXY protocol header")]
@@ -52,25 +52,25 @@ pub(crate) enum Malformed {
     Short,
 }
 
-/// The first octets of a connection announce a header, though perhaps not a whole one.
+/// Returns true if the input starts like a PROXY header, which may be incomplete.
 pub(crate) fn begins_header(bytes: &[u8]) -> bool {
     bytes.starts_with(V1_PREFIX) || bytes.starts_with(&SIGNATURE)
 }
 
-/// A header that comes in pieces. What is kept of it never grows above [`V1_BYTES_MAX`].
+/// Incremental PROXY header parser. Buffers at most [`V1_BYTES_MAX`] bytes.
 #[derive(Debug, Default)]
 pub(crate) struct Parser {
     buffer: Vec<u8>,
-    /// Of a header of version 2 whose address is known: octets that still belong to it.
+    /// A parsed version 2 header and the number of its bytes still to skip.
     rest: Option<(Header, usize)>,
 }
 
 impl Parser {
-    /// Takes the octets that come next. Gives how many of them belong to the header, and the header when these were its last ones.
-    /// Without a header all of them belong to it.
+    /// Feeds more input. Returns the number of bytes consumed, and the header if it is complete.
+    /// All bytes are consumed while it is incomplete.
     ///
     /// # Errors
-    /// As soon as the octets cannot become a header, however few they are.
+    /// Fails as soon as the input cannot become a valid header.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(usize, Option<Header>), Malformed> {
         for (taken, byte) in bytes.iter().enumerate() {
             if let Some((header, rest)) = self.rest {
@@ -89,7 +89,7 @@ impl Parser {
         Ok((bytes.len(), None))
     }
 
-    /// What was kept so far, after each octet.
+    /// Tries to parse the buffer. Called after each byte.
     fn try_parse(&mut self) -> Result<Option<Header>, Malformed> {
         let buffer = &self.buffer[..];
         if buffer[0] == V1_PREFIX[0] {
@@ -129,7 +129,8 @@ impl Parser {
     }
 }
 
-/// Source address, destination address, source port, destination port, as version 2 has them.
+/// Parses a version 2 address block: source and destination address, then source and destination
+/// port.
 fn client(addresses: &[u8]) -> Header {
     let port = |at: usize| u16::from_be_bytes([addresses[at], addresses[at + 1]]);
     let (ip, port): (IpAddr, u16) = match addresses.len() {
@@ -146,7 +147,7 @@ fn client(addresses: &[u8]) -> Header {
     Header::Client(SocketAddr::new(ip.to_canonical(), port))
 }
 
-/// A header of version 1, as far as it came.
+/// Parses a possibly incomplete version 1 header.
 fn line(buffer: &[u8]) -> Result<Option<Header>, Malformed> {
     let known = buffer.len().min(V1_PREFIX.len());
     if buffer[..known] != V1_PREFIX[..known] {
@@ -177,7 +178,7 @@ where
 {
     let from: IpAddr = from.parse::<A>().ok()?.into();
     to.parse::<A>().ok()?;
-    // Rust takes a sign before a number.
+    // `parse` would accept a leading plus sign.
     let number = |text: &str| text.parse::<u16>().ok().filter(|_| !text.starts_with('+'));
     number(to_port)?;
     let client = SocketAddr::new(from.to_canonical(), number(port)?);

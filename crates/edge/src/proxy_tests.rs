@@ -1,4 +1,4 @@
-//! Headers whole, in pieces, and what is none.
+//! Tests for complete, fragmented and invalid PROXY headers.
 
 use proptest::prelude::*;
 
@@ -22,7 +22,7 @@ fn named(client: &str) -> Header {
     Header::Client(client.parse().unwrap())
 }
 
-/// Headers as proxies write them, and what they mean.
+/// Returns valid headers and their expected parse results.
 fn valid_headers() -> Vec<(Vec<u8>, Header)> {
     let mapped = addresses("::ffff:192.0.2.1");
     // What AWS puts behind the addresses (PP2_TYPE_AWS, 0xea), and room for a client's certificate.
@@ -57,7 +57,7 @@ fn valid_headers() -> Vec<(Vec<u8>, Header)> {
         (binary(0x21, 0x21, &mapped), named("192.0.2.1:12345")),
         (binary(0x21, 0x11, &aws), named("192.0.2.1:12345")),
         (binary(0x21, 0x21, &long), named("[2001:db8::1]:12345")),
-        // AF_UNSPEC, a Unix socket, and UDP: it connects for somebody, and cannot say for whom.
+        // AF_UNSPEC, a Unix socket and UDP carry no usable client address.
         (binary(0x21, 0x00, b""), Header::Nobody),
         (binary(0x21, 0x31, &[b'/'; 216]), Header::Nobody),
         (binary(0x21, 0x12, &addresses("192.0.2.1")), Header::Nobody),
@@ -66,7 +66,7 @@ fn valid_headers() -> Vec<(Vec<u8>, Header)> {
     ]
 }
 
-/// Feeds pieces of these lengths, over and over; gives the header and how many octets belong to it.
+/// Feeds the input in pieces, cycling through `lengths`. Returns the header and its length.
 fn feed(bytes: &[u8], lengths: &[usize]) -> Result<Option<(Header, usize)>, Malformed> {
     let (mut parser, mut at) = (Parser::default(), 0);
     for length in lengths.iter().cycle() {

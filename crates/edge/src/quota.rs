@@ -1,4 +1,4 @@
-//! What a message takes of the limits of an hour, until it is known whether the queue has it.
+//! Reserves hourly quota for a message until the append outcome is known.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -8,7 +8,8 @@ use policy::{Quota, Verdict};
 use crate::lock;
 use crate::node::Node;
 
-/// A message that was counted. Dropped it is given back: the client left, or the queue did not take it.
+/// A message's hourly quota reservation. Refunded on drop, when the client left or the queue
+/// rejected the message.
 pub(crate) struct QuotaReservation {
     node: Arc<Node>,
     quota: Quota,
@@ -16,10 +17,10 @@ pub(crate) struct QuotaReservation {
 }
 
 impl QuotaReservation {
-    /// Counts a message to so many recipients.
+    /// Reserves quota for a message with this many recipients.
     ///
     /// # Errors
-    /// Its sender may send no more in this hour.
+    /// Fails if the sender has reached its hourly limit.
     pub fn new(node: Arc<Node>, quota: Quota, recipients: usize) -> Verdict<QuotaReservation> {
         lock(&node.hourly).take(&quota, recipients, Instant::now())?;
         Ok(QuotaReservation {
@@ -29,7 +30,7 @@ impl QuotaReservation {
         })
     }
 
-    /// It was sent, or may have been.
+    /// Keeps the quota charged, because the message was or may have been queued.
     pub fn commit(mut self) {
         self.recipients = 0;
     }
@@ -37,7 +38,7 @@ impl QuotaReservation {
 
 impl Drop for QuotaReservation {
     fn drop(&mut self) {
-        // A message has a recipient.
+        // Zero means the charge was kept: a message always has a recipient.
         if self.recipients > 0 {
             lock(&self.node.hourly).refund(&self.quota, self.recipients);
         }

@@ -1,4 +1,4 @@
-//! Whether this node should get connections, and if not, why.
+//! Readiness of an edge node to receive connections.
 
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
@@ -8,33 +8,35 @@ use tokio::sync::watch;
 
 use crate::node::Node;
 
-/// An edge whose clock is further from cluster time makes ids that the queue may refuse as stale.
+/// Maximum skew from cluster time. Beyond it, the queue may reject this node's message ids as
+/// stale.
 const CLOCK_SKEW_MAX_MS: u64 = 60_000;
-/// Between two looks at the clock when nothing else changes.
+/// Interval between clock checks when nothing else changes.
 const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Whether the node should get connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {
-    /// Configuration is there, the queue was reached, the clock is right.
+    /// The config is loaded, the queue was reached and the clock is accurate.
     Ready,
-    /// Not, and why: a text for `/readyz` and the log.
+    /// Not ready, with the reason for `/readyz` and the log.
     NotReady(String),
 }
 
 impl Readiness {
-    /// It is [`Readiness::Ready`].
+    /// Returns true for [`Readiness::Ready`].
     pub fn is_ready(&self) -> bool {
         *self == Readiness::Ready
     }
 }
 
-/// Keeps `readiness_tx` true until the node drains. Once the queue was reached, losing it later makes a node not unready: it
-/// answers 451, and another edge would do no better.
+/// Publishes the node's readiness until it drains. Losing the queue after first reaching it does
+/// not make the node unready: it replies 451, and another edge would do no better.
 pub(crate) async fn watch(node: Arc<Node>, readiness_tx: watch::Sender<Readiness>) {
     let mut topology = node.appender.queue.topology();
     let mut catalog = node.catalog.clone();
-    // Who waits for the start is told by the process when that takes long.
+    // Before the first ready state, log at debug level only: the process itself reports a slow
+    // startup.
     let mut started = false;
     loop {
         let now = evaluate_readiness(ReadinessInputs::now(&node, &topology.borrow_and_update()));
@@ -65,10 +67,10 @@ pub(crate) async fn watch(node: Arc<Node>, readiness_tx: watch::Sender<Readiness
     readiness_tx.send_replace(Readiness::NotReady("draining".into()));
 }
 
-/// What readiness depends on.
+/// The inputs to the readiness check.
 struct ReadinessInputs {
     configured: bool,
-    /// A queue node has told the topology.
+    /// A queue node has sent the topology.
     queue_reached: bool,
     queue_error: Option<String>,
     cluster_ms: Option<u64>,
@@ -110,7 +112,7 @@ fn evaluate_readiness(inputs: ReadinessInputs) -> Readiness {
     }
 }
 
-/// Milliseconds since 1970.
+/// Returns the current Unix time in milliseconds.
 pub(crate) fn unix_ms() -> u64 {
     SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)

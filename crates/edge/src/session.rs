@@ -1,5 +1,5 @@
-//! The driver: one socket, one `smtp::server::Session`. Its questions are answered in `decide.rs`, logins in `login.rs`, and checks
-//! of mail in `checks.rs`.
+//! Drives one `smtp::server::Session` over a socket. Policy decisions are in `decide.rs`, logins in
+//! `login.rs` and mail checks in `checks.rs`.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -34,13 +34,13 @@ mod feedback;
 mod login;
 mod null_sender;
 
-/// Octets that one read takes: a message of common size in one system call.
+/// Read buffer size, enough for a typical message in one system call.
 const READ_BYTES: usize = 32 << 10;
 
-/// How long a client that was told goodbye may take to close.
+/// How long to wait for the client to close after our last reply.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// The connection, in clear or under TLS.
+/// A plaintext or TLS stream.
 type Wire = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// One SMTP session.
@@ -49,57 +49,57 @@ pub(crate) struct SessionDriver {
     socket: Wire,
     tls: Option<NegotiatedTls>,
     peer: PeerInfo,
-    /// What is declared of the port that the client came to.
+    /// Settings of the listener that the client connected to.
     listener: Arc<ListenerSettings>,
-    /// What the client logged in to.
+    /// The authenticated account.
     account: Option<Arc<Account>>,
-    /// The same while it proves by SCRAM that it may.
+    /// The account being authenticated during a SCRAM exchange.
     pending_account: Option<Arc<Account>>,
     smtp: Session,
-    /// What we called ourselves.
+    /// The hostname used in our greeting.
     hostname: Arc<str>,
-    /// Octets of a message.
+    /// Maximum message size in bytes.
     message_bytes_max: u64,
-    /// The block lists that have the client; `None`: they were not asked yet.
+    /// The block lists that list the client. `None` until they are queried.
     block_list_hits: Option<Vec<BlockListHit>>,
     transaction: Transaction,
     input: BytesMut,
     /// Replies of one batch go out in one write (RFC 2920 section 3.2).
     output: Vec<u8>,
-    /// The client said something.
+    /// The client has sent data.
     received_input: bool,
-    /// The session was told that the node is leaving.
+    /// The SMTP session was notified of the shutdown.
     shutdown_notified: bool,
 }
 
-/// What was decided for the present transaction.
+/// State and policy decisions of the current mail transaction.
 #[derive(Default)]
 struct Transaction {
     return_path: Option<ReversePath>,
-    /// What MAIL asked for with MT-PRIORITY; 0 without it.
+    /// The MT-PRIORITY value from MAIL, or 0 if absent.
     priority: i8,
     /// The client may relay.
     is_submission: bool,
-    /// It may do so with this return path, which therefore is not forged.
+    /// The client may relay with this return path, so it is not forged.
     owns_return_path: bool,
-    /// What its recipients' domains say of verification.
+    /// The combined verification modes of the recipients' domains.
     modes: VerificationModes,
-    /// Until the content begins.
+    /// Verification in progress. Moved to the inspection plan when the content starts.
     verification: Option<Box<Verification>>,
-    /// What its sender may send in an hour.
+    /// The sender's hourly limits.
     quota: Option<Quota>,
     quota_reservation: Option<QuotaReservation>,
-    /// Of each recipient that was taken.
+    /// One entry per accepted recipient.
     admissions: Vec<Admission>,
-    /// Its only recipient is a feedback address.
+    /// The only recipient is a feedback (bounce or complaint) address.
     is_feedback: bool,
     recipient_budget: RecipientBudget,
     incoming: Option<IncomingMessage>,
 }
 
-/// How a part of the conversation ended.
+/// Why the command loop returned.
 enum LoopExit {
-    /// It is over.
+    /// The session has ended.
     Over,
     /// The TLS handshake comes next.
     StartTls,
@@ -110,7 +110,7 @@ impl SessionDriver {
         SessionDriver::with(node, Either::Left(socket), None, peer)
     }
 
-    /// TLS began with the connection.
+    /// Creates a session on an implicit TLS connection.
     pub fn over_tls(
         node: Arc<Node>,
         socket: Box<TlsStream<TcpStream>>,
@@ -159,12 +159,12 @@ impl SessionDriver {
         }
     }
 
-    /// Talks until one side ends it.
+    /// Runs the session until either side ends it.
     pub async fn run(mut self) {
         let client = self.peer.client.ip();
         let ended = loop {
             match self.command_loop().await {
-                // Boxed, as are logins and questions to other servers: they would make the future of every session large.
+                // Boxed, like logins and recipient checks, to keep each session's future small.
                 Ok(LoopExit::StartTls) => match Box::pin(self.upgrade_to_tls()).await {
                     Ok(secured) => self = secured,
                     Err(error) => {
@@ -175,7 +175,7 @@ impl SessionDriver {
                 Err(error) => break Err(error),
             }
         };
-        // Balancers and Kubernetes look whether a port is open, and go as they like.
+        // Health checks from load balancers and Kubernetes may disconnect abruptly.
         let probe = !self.received_input || self.peer.origin == Origin::Probe;
         if let Err(error) = &ended
             && probe
@@ -187,13 +187,14 @@ impl SessionDriver {
                 true => {
                     tracing::info!(%client, %error, "the connection was lost within a message; nothing of it was accepted")
                 }
-                // Health probes leave like that.
+                // Health checks often disconnect this way.
                 false => tracing::debug!(%error, "SMTP session ended with an error"),
             }
         }
     }
 
-    /// The handshake after STARTTLS. Whatever came in clear and was not obeyed yet is gone (RFC 3207 section 4.2).
+    /// Performs the handshake after STARTTLS, discarding unprocessed plaintext (RFC 3207 section
+    /// 4.2).
     async fn upgrade_to_tls(mut self) -> io::Result<SessionDriver> {
         self.flush().await?;
         self.input.clear();
@@ -208,13 +209,13 @@ impl SessionDriver {
         Ok(self)
     }
 
-    /// What is known of the client now.
+    /// Returns the client's current state for policy checks.
     fn client(&self) -> policy::Client {
         policy::Client {
             listener: self.listener.clone(),
             address: self.node.own_address(&self.peer),
             tls: self.tls.is_some(),
-            // A login may still be given up after its password was proved, and does not outlive STARTTLS.
+            // A login can still be aborted after the password check, and STARTTLS resets it.
             account: self
                 .account
                 .clone()
@@ -230,7 +231,8 @@ impl SessionDriver {
     }
 
     async fn command_loop(&mut self) -> io::Result<LoopExit> {
-        // One for all waits: moving a timer to a later time takes no lock, while setting and removing one do.
+        // Reuse one timer: extending its deadline is lock-free, while creating or dropping one is
+        // not.
         let mut timer = pin!(sleep_until(Instant::now().into()));
         loop {
             let output = self.smtp.drain();
@@ -267,7 +269,8 @@ impl SessionDriver {
         }
     }
 
-    /// Waits for input, the session's deadline, or the node's end; false: the client is gone.
+    /// Waits for input, the session's deadline or shutdown. Returns false if the client
+    /// disconnected.
     async fn wait(&mut self, until: Instant, mut timer: Pin<&mut Sleep>) -> io::Result<bool> {
         let due = self
             .transaction
@@ -282,7 +285,8 @@ impl SessionDriver {
                 match read {
                     Ok(0) => return Ok(false),
                     Ok(_) => {}
-                    // Closed without TLS's farewell, as many do. Nothing in SMTP ends by the end of its connection.
+                    // Many clients close without `close_notify`. This is safe, since SMTP never
+                    // uses end of stream as a delimiter.
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
                     Err(error) => return Err(error),
                 }
@@ -302,7 +306,7 @@ impl SessionDriver {
         Ok(true)
     }
 
-    /// Hands on what was read.
+    /// Feeds buffered input to the SMTP session.
     fn feed_input(&mut self) -> io::Result<()> {
         let first = !std::mem::replace(&mut self.received_input, true);
         if first && proxy::begins_header(&self.input) {
@@ -312,8 +316,8 @@ impl SessionDriver {
         Ok(())
     }
 
-    /// Lets the client wait for its greeting, as far as that is declared. Programs that send mail without speaking SMTP do
-    /// not wait (RFC 5321 section 3.1 says that clients must); what they say goes to the session, which refuses them.
+    /// Applies the configured greeting delay. Clients must wait for the greeting (RFC 5321 section
+    /// 3.1). Early input is passed to the SMTP session, which rejects the client.
     async fn delay_greeting(&mut self) -> io::Result<()> {
         let pause = self.node.settings().greeting_pause;
         if pause.is_zero() {
@@ -340,7 +344,7 @@ impl SessionDriver {
         // A client that reads nothing must not hold the session longer than one that sends nothing.
         let written = timeout(smtp::limits::SERVER_TIMEOUT, async {
             self.socket.write_all(&self.output).await?;
-            // TLS may still hold a part of it.
+            // TLS may still have buffered data.
             self.socket.flush().await
         })
         .await;
@@ -353,7 +357,8 @@ impl SessionDriver {
         })?
     }
 
-    /// Says that nothing more comes, and waits a moment for the client to close: a reset would take our last reply with it.
+    /// Shuts down the write side and waits briefly for the client to close, since a TCP reset could
+    /// discard our last reply.
     async fn close(&mut self) -> io::Result<()> {
         self.socket.shutdown().await?;
         self.input.clear();

@@ -1,18 +1,20 @@
-//! Messages that end at about the same time go to the same shard, so that they share frames and flushes, and the settle of one
-//! leaves with the append of the next. Each run draws its shard at random.
+//! Routes messages that finish at about the same time to the same shard, so that they share frames
+//! and flushes, and one message's settle travels with the next one's append. Each such run picks a
+//! random shard.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Messages of one run at most: one Append frame.
+/// Maximum messages per run: one Append frame.
 const RUN_MESSAGES_MAX: u32 = 32;
-/// Items that a delivery node takes for a next hop with 20 connections. Each shard hands out only its part of them at once, so a
-/// longer run would leave connections idle.
+/// Queue items that a delivery node leases for a next hop with 20 connections. Each shard hands out
+/// only its share at once, so a longer run would leave connections idle.
 const NEXT_HOP_ITEMS: u32 = 160;
-/// How long a run lasts at most: a slow shard holds up few messages, and a trickle of mail spreads message by message.
+/// Maximum duration of a run. A slow shard thus delays few messages, and light traffic spreads
+/// across shards message by message.
 const RUN_TIME_MAX: Duration = Duration::from_millis(20);
 
-/// The current run of a node. Clones share it.
+/// Assigns consecutive messages to the same shard. Clones share the current run.
 #[derive(Clone, Default)]
 pub(crate) struct ShardRuns(Arc<Mutex<Option<Run>>>);
 
@@ -23,7 +25,8 @@ struct Run {
 }
 
 impl ShardRuns {
-    /// The random bits for a message id. Their last octet names the shard, and is replaced by that of the current run.
+    /// Returns the random bits for a message id, with the last byte, which selects the shard,
+    /// replaced by the current run's.
     pub fn join(&self, random: u128, shards: u32, now: Instant) -> u128 {
         let mut run = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let max_messages = (NEXT_HOP_ITEMS / shards.max(1)).min(RUN_MESSAGES_MAX);

@@ -1,4 +1,4 @@
-//! Mail of clients that may relay: its header is put in order on the way in (RFC 6409 section 8).
+//! Repairs the header of submitted mail as it arrives (RFC 6409 section 8).
 
 use mail::author::{AuthorError, Authors};
 use mail::header::HeaderSummary;
@@ -8,19 +8,19 @@ use mail::{Envelope, Reply, ReversePath, Ulid};
 use crate::append::IncomingMessage;
 use crate::held::{BufferedContent, HEADER_BYTES_FREE};
 
-/// What is done about a message's header.
+/// The state of header repair for a message.
 #[derive(Debug)]
 pub(crate) enum Header {
-    /// It goes on as it comes.
+    /// The header passes through unchanged.
     Passthrough,
-    /// It is being collected. A long one counts against the node's memory.
+    /// The header is being buffered. A long one counts against the node's memory budget.
     Collecting(Box<SubmittedHeader>, Option<Box<BufferedContent>>),
-    /// It went on, says this, and names these authors.
+    /// The repaired header was passed on. Holds its summary and authors.
     Repaired(HeaderSummary, Result<Authors, AuthorError>),
 }
 
 impl Header {
-    /// Of mail that may be repaired. `host`: what this relay called itself.
+    /// Creates the state for a submitted message. `host` is the relay's hostname.
     pub fn submitted(envelope: &Envelope, host: &str, unix_millis: u64) -> Header {
         let sender = match &envelope.return_path {
             ReversePath::Mailbox(mailbox) => Some(mailbox).filter(|mailbox| mailbox.is_ascii()),
@@ -39,7 +39,7 @@ impl Header {
 }
 
 impl IncomingMessage {
-    /// Takes content.
+    /// Processes the next piece of content.
     pub async fn push(&mut self, content: &[u8]) {
         let Header::Collecting(header, held) = &mut self.header else {
             return self.pass(content).await;
@@ -55,7 +55,8 @@ impl IncomingMessage {
         }
     }
 
-    /// All content came: corrects what was read of its header, and gives its authors. Only a submitted header is read for them.
+    /// Finishes header repair after the last content, updates `summary` and returns the authors.
+    /// Authors are parsed only for submitted mail.
     pub async fn end_header(
         &mut self,
         summary: &mut HeaderSummary,

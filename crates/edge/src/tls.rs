@@ -1,4 +1,4 @@
-//! TLS on the SMTP side: the handshake, its time, and what it gave.
+//! Server-side TLS for SMTP: configuration, handshake and negotiated parameters.
 
 use std::io;
 use std::sync::Arc;
@@ -13,19 +13,19 @@ use tokio_rustls::server::TlsStream;
 
 use crate::certificates::Certificates;
 
-/// What a TLS session is, for trace headers and logs.
+/// Negotiated TLS parameters, for trace fields and logs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct NegotiatedTls {
-    /// `TLSv1.3`.
+    /// Protocol version, such as `TLSv1.3`.
     pub version: &'static str,
-    /// As IANA calls it: `TLS_AES_256_GCM_SHA384`.
+    /// IANA cipher suite name, such as `TLS_AES_256_GCM_SHA384`.
     pub cipher: String,
 }
 
-/// A configuration whose certificates are looked up at each handshake.
+/// Builds a TLS config that selects a certificate at each handshake.
 ///
 /// # Errors
-/// What the library says; it cannot with the versions named here.
+/// Fails if rustls rejects the protocol versions, which cannot happen with those used here.
 pub(crate) fn server_config(certificates: Arc<Certificates>) -> io::Result<Arc<ServerConfig>> {
     let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
@@ -35,7 +35,7 @@ pub(crate) fn server_config(certificates: Arc<Certificates>) -> io::Result<Arc<S
     Ok(Arc::new(config))
 }
 
-/// Shakes hands within `time_limit`.
+/// Performs the server handshake with a timeout.
 pub(crate) async fn accept(
     config: Arc<ServerConfig>,
     socket: TcpStream,

@@ -1,53 +1,54 @@
-//! One thing that happened to one recipient of one message.
+//! The event type, which records what happened to one recipient of a message.
 
 use std::sync::Arc;
 
 use mail::Ulid;
 
-/// Names an event, alike on every replica. As text: `shard-index-number`.
+/// An event's id, identical on every replica. Formatted as `shard-index-number`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Debug)]
 pub struct EventId {
-    /// The shard, as requests name it.
+    /// The shard's number, as used in requests.
     pub shard: u32,
-    /// Raft index of the entry that caused it.
+    /// Raft index of the log entry that caused the event.
     pub index: u64,
-    /// Its position among the events of that entry, from 0.
+    /// The event's position among that entry's events, from 0.
     pub number: u32,
 }
 
-/// What happened. The numbers are stored and sent.
+/// The kind of an event. The discriminants are part of the storage and wire formats.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Debug)]
 pub enum Kind {
-    /// The queue took responsibility.
+    /// The queue accepted the message.
     #[default]
     Accepted = 1,
-    /// The recipient's own host took it.
+    /// The recipient's own mail server accepted the message.
     Delivered = 2,
-    /// A smart host took it.
+    /// A smart host accepted the message.
     Relayed = 3,
     /// An attempt failed, and another one will follow.
     Deferred = 4,
-    /// It was refused for good.
+    /// The message was rejected permanently.
     Bounced = 5,
-    /// Its time in the queue ran out.
+    /// The message exceeded its maximum time in the queue.
     Expired = 6,
-    /// It was not sent, because the recipient is on the suppression list.
+    /// The message was not sent, because the recipient is on the suppression list.
     Suppressed = 7,
-    /// It is kept back until a person releases it.
+    /// The message is held until an administrator releases it.
     Held = 8,
     /// A hold ended.
     Released = 9,
-    /// A person deleted it.
+    /// An administrator deleted the message.
     Dropped = 10,
-    /// A failure report came back by mail after a next hop had taken it.
+    /// A bounce arrived by mail after a next hop had accepted the message.
     LateBounce = 11,
-    /// The recipient reported it as unwanted.
+    /// The recipient reported the message as unwanted.
     Complained = 12,
     /// Events are missing here.
     Gap = 13,
 }
 
-/// Why a recipient was refused. The numbers are stored and sent; 0 stands for none.
+/// Why a recipient was rejected. The discriminants are part of the storage and wire formats, where
+/// 0 means none.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Reason {
     /// The host does not know the recipient.
@@ -73,7 +74,7 @@ pub enum Reason {
 /// One thing that happened to one recipient. A gap has only id, time, kind and detail.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Event {
-    /// Names it.
+    /// The event's id.
     pub id: EventId,
     /// Cluster time, ms since the Unix epoch.
     pub time_ms: u64,
@@ -81,13 +82,13 @@ pub struct Event {
     pub kind: Kind,
     /// The queue id.
     pub message: Ulid,
-    /// Number of the item within the message.
+    /// Number of the queue item (one per destination) within the message.
     pub item: u32,
     /// The recipient's address.
     pub recipient: Arc<str>,
     /// The return path; empty for the null path.
     pub sender: Arc<str>,
-    /// The header field Message-ID.
+    /// The `Message-ID` header field.
     pub message_id: Arc<str>,
     /// The item's tenant.
     pub tenant: Arc<str>,
@@ -95,9 +96,10 @@ pub struct Event {
     pub class: Arc<str>,
     /// Cluster time at which the message was accepted.
     pub accepted_ms: u64,
-    /// The edge that accepted, or the delivery node that tried; may be empty.
+    /// The edge that accepted the message, or the delivery node that made the attempt. May be
+    /// empty.
     pub node: Arc<str>,
-    /// What belongs to this kind.
+    /// Kind-specific details.
     pub detail: Detail,
 }
 
@@ -107,27 +109,27 @@ pub enum Detail {
     /// Nothing more is known.
     #[default]
     None,
-    /// Of `Accepted`.
+    /// Details of an `Accepted` event.
     Acceptance(Acceptance),
-    /// Of the result of an attempt; of `Expired`, the last attempt.
+    /// The result of a delivery attempt. For `Expired`, the last attempt.
     Attempt(Attempt),
-    /// Of `Held`, `Released` and `Dropped`.
+    /// Details of a `Held`, `Released` or `Dropped` event.
     Action {
-        /// The person; empty where the relay acted.
+        /// The user who acted, or empty if the relay did.
         actor: Arc<str>,
         /// The reason that was given.
         reason: Arc<str>,
     },
-    /// Of `LateBounce` and `Complained`.
+    /// Details of a `LateBounce` or `Complained` event.
     Feedback(Feedback),
-    /// Of `Gap`.
+    /// Details of a `Gap` event.
     Gap(Gap),
 }
 
-/// How a message came in.
+/// Details of how a message was accepted.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Acceptance {
-    /// Octets of the message.
+    /// Message size in bytes.
     pub size: u64,
     /// The client's IP address and port.
     pub client_address: Arc<str>,
@@ -135,22 +137,22 @@ pub struct Acceptance {
     pub principal: Arc<str>,
     /// The listener's name.
     pub listener: Arc<str>,
-    /// The TLS version; empty in clear.
+    /// The TLS version, or empty for plaintext.
     pub tls: Arc<str>,
-    /// The message is a delivery report that the queue wrote.
+    /// The message is a DSN generated by the queue.
     pub is_report: bool,
 }
 
-/// One attempt at one recipient.
+/// One delivery attempt for one recipient.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Attempt {
-    /// Which attempt, from 1.
+    /// The attempt's number, from 1.
     pub number: u32,
     /// Name of the host.
     pub host: Arc<str>,
-    /// Its address and port.
+    /// The host's IP address and port.
     pub address: Arc<str>,
-    /// TLS version and how it was verified; empty in clear.
+    /// TLS version and verification method, or empty for plaintext.
     pub tls: Arc<str>,
     /// Reply code; 0 without a reply.
     pub code: u16,
@@ -158,7 +160,7 @@ pub struct Attempt {
     pub enhanced: Arc<str>,
     /// The reply, or what went wrong.
     pub text: Arc<str>,
-    /// Why it was refused.
+    /// Why the recipient was rejected.
     pub reason: Option<Reason>,
     /// The host is a smart host, not the recipient's own.
     pub smart_host: bool,
@@ -168,11 +170,11 @@ pub struct Attempt {
     pub retry_ms: u64,
     /// The connection was lost after the final dot, so the host may have the message.
     pub ambiguous: bool,
-    /// This success came after the recipient was recorded as bounced or expired, and takes the place of that end.
+    /// This success supersedes an earlier bounce or expiry recorded for the recipient.
     pub corrects: bool,
 }
 
-/// A report that came back by mail.
+/// A late bounce or complaint received by mail.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Feedback {
     /// The host or provider that reported.
@@ -181,7 +183,7 @@ pub struct Feedback {
     pub status: Arc<str>,
     /// The diagnostic text.
     pub text: Arc<str>,
-    /// Why it bounced.
+    /// Why the message bounced.
     pub reason: Option<Reason>,
 }
 
@@ -192,12 +194,12 @@ pub struct Gap {
     pub first_index: u64,
     /// Cluster time of the last event before the gap; 0 if unknown.
     pub since_ms: u64,
-    /// Why they are missing.
+    /// Why the events are missing.
     pub cause: Arc<str>,
 }
 
 impl Kind {
-    /// Whether it ends the queue's responsibility for the recipient.
+    /// Returns true if this kind ends the queue's responsibility for the recipient.
     pub fn is_final(self) -> bool {
         use Kind::*;
         matches!(
@@ -215,7 +217,7 @@ impl Event {
             .map_or("", |(_, domain)| domain)
     }
 
-    /// The attempt that it is the result of.
+    /// Returns the delivery attempt that this event records, if any.
     pub fn attempt(&self) -> Option<&Attempt> {
         match &self.detail {
             Detail::Attempt(attempt) => Some(attempt),

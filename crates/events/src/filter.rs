@@ -1,4 +1,4 @@
-//! Which events a reader wants.
+//! Event filters for queries.
 
 use mail::Ulid;
 
@@ -9,7 +9,7 @@ use crate::event::{Detail, Event, Kind};
 pub struct Filter {
     /// The queue id.
     pub message: Option<Ulid>,
-    /// The header field Message-ID.
+    /// The `Message-ID` header field.
     pub message_id: Option<String>,
     /// An address, or `@domain`.
     pub recipient: Option<String>,
@@ -28,7 +28,8 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Ignores ASCII case and angle brackets. A gap matches whenever its time span does: it may hide any event.
+    /// Returns true if the event matches, ignoring ASCII case and angle brackets. A gap matches
+    /// whenever its time span overlaps, since it may hide any event.
     pub fn matches(&self, event: &Event) -> bool {
         let overlaps = |start_ms: u64| {
             event.time_ms >= self.since_ms && (self.until_ms == 0 || start_ms < self.until_ms)
@@ -60,7 +61,7 @@ impl Filter {
     }
 }
 
-/// An address or Message-ID without the white space and angle brackets around it.
+/// Strips surrounding whitespace and angle brackets from an address or `Message-ID`.
 pub fn trim_angle_brackets(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_ascii_whitespace() || c == '<' || c == '>')
 }

@@ -1,11 +1,13 @@
-//! The public JSON form of an event, shared by the command line and webhooks. Fields may be added, but never changed.
+//! The public JSON form of an event, shared by the command line and webhooks. Fields may be added,
+//! but never changed.
 
 use serde_json::{Value, json};
 
 use crate::event::Event;
 
 impl Event {
-    /// Times are RFC 3339 in UTC. What is unknown is `null`; the null sender is `""`.
+    /// Converts the event to JSON. Times are RFC 3339 in UTC, unknown values are `null`, and the
+    /// null sender is `""`.
     pub fn to_json(&self) -> Value {
         json!(self)
     }

@@ -1,4 +1,5 @@
-//! What is still queued, according to the events alone. Tests compare it with the queue.
+//! Reconstructs the queue's contents from events alone. Tests compare the result with the real
+//! queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,8 @@ use mail::Ulid;
 
 use crate::event::{Event, Kind};
 
-/// Follows the events of whole messages, in order. An item is named by its message and its number.
+/// Queue state rebuilt by replaying each message's events in order. Queue items are keyed by
+/// message id and item number.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Ledger {
     /// For each item, the recipients that were accepted and have no final event.
@@ -16,7 +18,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Takes the next event. Fails if it does not fit those before it.
+    /// Applies the next event. Fails if it is inconsistent with earlier events.
     pub fn apply(&mut self, event: &Event) -> Result<(), String> {
         let item = (event.message, event.item);
         let corrects = event.attempt().is_some_and(|attempt| attempt.corrects);

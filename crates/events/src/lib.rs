@@ -1,6 +1,5 @@
-//! What happened to mail: events, and the questions that can be asked about them.
-//!
-//! `queue::apply` derives events from committed entries, so every replica has the same ones under the same ids.
+//! Mail history events, with filters and aggregate reports over them. \n`queue::apply` derives
+//! events from committed log entries, so every replica has the same events with the same ids.
 
 mod event;
 mod filter;

@@ -33,7 +33,7 @@ macro_rules! names {
             /// Every value, in the order of their numbers.
             pub const ALL: [Self; [$($name),*].len()] = [$(Self::$variant),*];
 
-            /// Its name in JSON and on the command line.
+            /// Returns the name used in JSON and on the command line.
             pub fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$variant => $name,)*

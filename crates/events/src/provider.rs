@@ -1,13 +1,14 @@
-//! The id under which a next hop knows a message, taken from its reply.
+//! Extracts a next hop's own message id from its reply.
 
 use crate::event::Attempt;
 use crate::filter::trim_angle_brackets;
 
-/// Octets of an id that follows a plain "Ok" at least: anything shorter is a word or a timestamp.
+/// Minimum length of an id after a plain "Ok". Anything shorter is a word or a timestamp.
 const UNLABELLED_ID_MIN: usize = 32;
 
 impl Attempt {
-    /// The next hop's own id for the message, if its reply names one. Mailgun names none: it uses the Message-ID.
+    /// The next hop's own id for the message, if its reply names one. Mailgun names none: it uses
+    /// the Message-ID.
     pub fn provider_id(&self) -> Option<&str> {
         if !(200..300).contains(&self.code) {
             return None;

@@ -1,7 +1,7 @@
-//! The address that got a redirected message.
+//! Records the address that a message was redirected to.
 //!
-//! It is a note at the end of the attempt's text. Queue nodes of every version store that text
-//! unchanged, and it also reaches bounces, webhooks and `queue list`.
+//! The address is a note at the end of the attempt's text. Queue nodes of every version store that
+//! text unchanged, and it also reaches bounces, webhooks and `queue list`.
 
 use crate::event::Attempt;
 

@@ -1,8 +1,9 @@
 //! Reports: events counted by domain, tenant, class and time.
 //!
-//! An exact top k over several nodes needs all rows of each node: ask each with `top: 0`, [`Table::merge`] the answers, then
-//! [`Table::keep_top`]. If a node has too many rows for one answer, do that for each half of [`DomainPartition::split`] and merge the
-//! results. Parts share no row, so each may be cut to its own top k.
+//! An exact top k over several nodes needs all rows of each node: ask each with `top: 0`,
+//! [`Table::merge`] the answers, then [`Table::keep_top`]. If a node has too many rows for one
+//! answer, do that for each half of [`DomainPartition::split`] and merge the results. Parts share
+//! no row, so each may be cut to its own top k.
 
 mod counts;
 mod table;
@@ -38,7 +39,7 @@ impl Dimension {
         Self::Hour,
     ];
 
-    /// Its name on the command line and on the wire.
+    /// Returns the name used on the command line and on the wire.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Domain => "domain",
@@ -69,7 +70,7 @@ impl FromStr for Dimension {
     }
 }
 
-/// What a report counts. The time span is widened to whole hours.
+/// The grouping and filters of a report. The time span is widened to whole hours.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ReportQuery {
     /// The columns of a row's key.
@@ -88,20 +89,22 @@ pub struct ReportQuery {
     pub top: usize,
 }
 
-/// The recipient domains whose hash is `index` modulo 2 to the power of `depth`. The default is all domains.
+/// A hash partition of recipient domains: those whose hash is `index` modulo 2 to the power of
+/// `depth`. The default covers all domains.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct DomainPartition {
-    /// How often the whole was split.
+    /// Number of splits that produced this partition.
     pub depth: u32,
-    /// Which of the resulting parts this is.
+    /// Index of the partition at this depth.
     pub index: u32,
 }
 
 impl DomainPartition {
-    /// Splits at most. Each part costs a pass over the rollups, and 64 parts hold millions of rows.
+    /// Maximum split depth. Each partition costs a pass over the rollups, and 64 of them hold
+    /// millions of rows.
     pub const DEPTH_MAX: u32 = 6;
 
-    /// Its two halves, unless it is as small as a part gets.
+    /// Splits the partition in half, or returns `None` at the maximum depth.
     pub fn split(self) -> Option<[Self; 2]> {
         let half = |bit: u32| Self {
             depth: self.depth + 1,
@@ -110,7 +113,7 @@ impl DomainPartition {
         (self.depth < Self::DEPTH_MAX).then(|| [half(0), half(1)])
     }
 
-    /// Whether the domain with this hash belongs to it.
+    /// Returns true if the domain with this hash is in the partition.
     pub fn contains(self, hash: u64) -> bool {
         hash & ((1 << self.depth.min(Self::DEPTH_MAX)) - 1) == u64::from(self.index)
     }

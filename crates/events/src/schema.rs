@@ -1,4 +1,5 @@
-//! The fields of an event's JSON form. They are written without an intermediate tree, because webhooks send every event.
+//! The fields of an event's JSON form. They are written without an intermediate tree, because
+//! webhooks send every event.
 
 use std::fmt::Display;
 

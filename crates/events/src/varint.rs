@@ -1,4 +1,4 @@
-//! LEB128 numbers and length-prefixed strings, of which encoded reports and the history's files consist.
+//! LEB128 varints and length-prefixed strings, used by encoded reports and history files.
 
 /// Appends a number.
 #[inline]
@@ -10,7 +10,7 @@ pub fn put(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-/// Appends octets, preceded by their length.
+/// Appends a length-prefixed byte string.
 #[inline]
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put(out, bytes.len() as u64);
@@ -43,20 +43,20 @@ impl<'a> Reader<'a> {
         self.number()?.try_into().ok()
     }
 
-    /// Reads a fixed number of octets.
+    /// Reads a fixed number of bytes.
     #[inline]
     pub fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
         self.0.split_off(..N)?.try_into().ok()
     }
 
-    /// Reads what [`put_bytes`] wrote.
+    /// Reads a byte string written by [`put_bytes`].
     #[inline]
     pub fn bytes(&mut self) -> Option<&'a [u8]> {
         let length: usize = self.number_as()?;
         self.0.split_off(..length)
     }
 
-    /// Reads what [`put_bytes`] wrote, which must be UTF-8.
+    /// Reads a UTF-8 string written by [`put_bytes`].
     #[inline]
     pub fn text(&mut self) -> Option<&'a str> {
         str::from_utf8(self.bytes()?).ok()

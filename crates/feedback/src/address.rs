@@ -1,4 +1,5 @@
-//! The signed return path: message id, item, a tag of the original sender and an HMAC, in base32 (RFC 4648).
+//! The signed return path: message id, item, a tag of the original sender and an HMAC, in base32
+//! (RFC 4648).
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::hmac;
@@ -6,21 +7,23 @@ use data_encoding::BASE32_NOPAD;
 use mail::feedback::{PREFIX, TOKEN_CHARS, token};
 use mail::{Mailbox, Ulid};
 
-/// Octets of the HMAC. Each guess costs an SMTP transaction and gets no answer, so 80 bits are plenty.
+/// Length of the HMAC in bytes. Each guess costs an SMTP transaction and gets no feedback, so 80
+/// bits are enough.
 const MAC_BYTES: usize = 10;
-/// Octets of the sender's tag: what the address has room for.
+/// Length of the sender tag in bytes, limited by the space left in the address.
 const TAG_BYTES: usize = 7;
 const _: () = assert!((16 + 2 + TAG_BYTES + MAC_BYTES) * 8 == TOKEN_CHARS * 5);
 
 /// A day in ms.
 pub(crate) const DAY_MS: u64 = 86_400_000;
-/// How long after its message was accepted an address is valid, ms. Hosts retry for days; later mail to it is spam.
+/// How long a signed address stays valid after its message was accepted, in ms. Hosts retry for
+/// days; later mail to the address is spam.
 pub(crate) const VALID_MS: u64 = 30 * DAY_MS;
 
 /// The cluster's key for return paths.
 pub(crate) struct Key(hmac::Key);
 
-/// What a verified address says.
+/// The message, queue item and sender tag encoded in a verified return path.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ReturnPathPayload {
     pub(crate) message: Ulid,
@@ -33,7 +36,8 @@ impl Key {
         Key(hmac::Key::new(hmac::HMAC_SHA256, secret))
     }
 
-    /// The address is the same at each attempt, which greylisting needs. `None`: it would be too long.
+    /// Returns the signed return path, or `None` if it would be too long. The address is the same
+    /// on every attempt, as greylisting requires.
     pub(crate) fn sign(
         &self,
         tenant: &str,
@@ -50,7 +54,7 @@ impl Key {
         Mailbox::parse(&format!("{PREFIX}{token}@{domain}"), false).ok()
     }
 
-    /// `None` unless this key signed the address for this tenant.
+    /// Decodes the address. Returns `None` unless this key signed it for this tenant.
     pub(crate) fn verify(&self, tenant: &str, address: &Mailbox) -> Option<ReturnPathPayload> {
         let token = token(address)?.to_ascii_uppercase();
         let bytes = BASE32_NOPAD.decode(token.as_bytes()).ok()?;
@@ -66,7 +70,7 @@ impl Key {
         })
     }
 
-    /// Whether the signed return path replaced this address.
+    /// Returns whether `candidate` is the original sender that the signed return path replaced.
     pub(crate) fn is_sender(&self, reference: ReturnPathPayload, candidate: &Mailbox) -> bool {
         let tag = self.sender_tag(reference.message, candidate);
         verify_slices_are_equal(&tag, &reference.sender_tag).is_ok()

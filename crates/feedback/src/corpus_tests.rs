@@ -1,6 +1,6 @@
-//! Measures the parser on real reports from Sisimai's set-of-emails (see `tests/README.md`).
+//! Measures the parser against real bounces from Sisimai's set-of-emails (see `tests/README.md`).
 //!
-//! Sisimai's own reading is the reference. `corpus_labels.txt` corrects it.
+//! Sisimai's own results are the reference, with corrections in `corpus_labels.txt`.
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use crate::matching_tests::{events, reason};
 
-/// The share of reports that must give exactly the expected events, in percent.
+/// Minimum percentage of reports that must produce exactly the expected events.
 const CORRECT_PERCENT_MIN: usize = 92;
 
-/// What a report should lead to.
+/// The expected parse result for one report.
 struct Expected {
     /// The recipients of the original message.
     recipients: Vec<String>,

@@ -1,7 +1,8 @@
-//! Late bounces and complaints: reports that come back by mail to a signed return path.
+//! Handles late bounces and complaints that arrive by mail at a signed return path.
 //!
-//! A delivery node asks [`ReturnPaths::sign`] for the envelope sender of outgoing mail, and gives what comes back to
-//! [`ReturnPaths::receive`]. `address`, `report`, `redaction` and `original` are pure; the other modules call the queue.
+//! A delivery node calls [`ReturnPaths::sign`] for the envelope sender of outgoing mail, and passes
+//! returned mail to [`ReturnPaths::receive`]. `address`, `report`, `redaction` and `original` are
+//! pure; the other modules call the queue.
 
 mod address;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! From a report's bytes to its events, for reports that do not follow RFC 3464 or RFC 5965.
+//! Tests of the events produced by reports that do not follow RFC 3464 or RFC 5965.
 
 use events::{Detail, Event, Kind, Reason};
 use mail::Mailbox;

@@ -1,4 +1,4 @@
-//! Matches a report to the recipients of the item that it is about.
+//! Matches a bounce or complaint to the recipients of the original queue item.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,8 @@ use mail::Mailbox;
 use crate::redaction::may_be_redaction_of;
 use crate::report::{Bounce, Complaint, Failure, Report, exempt_from_suppression};
 
-/// The events that show who got a message. `Accepted` counts, because a bounce can overtake the result of the attempt.
+/// Event kinds that show which recipients got a message. Includes `Accepted` because a bounce can
+/// arrive before the attempt's result is recorded.
 pub(crate) const KINDS: [Kind; 5] = [
     Kind::Accepted,
     Kind::Delivered,
@@ -17,19 +18,19 @@ pub(crate) const KINDS: [Kind; 5] = [
     Kind::Suppressed,
 ];
 
-/// What the history knows of an item.
+/// The sender and recipients of a queue item, according to the event history.
 #[derive(Default)]
 pub(crate) struct OriginalItem {
     /// The envelope sender; `None` if the history does not have the item.
     pub(crate) sender: Option<Mailbox>,
     /// The last event of each recipient who may have got the message, by lower-case address.
     recipients: BTreeMap<String, Event>,
-    /// The history has the acceptance, which names every recipient.
+    /// Whether the history has the `Accepted` events, which list every recipient.
     is_complete: bool,
 }
 
 impl OriginalItem {
-    /// `history`: the events of the message, oldest first.
+    /// Builds the view of `item` from the message's events in `history`, oldest first.
     pub(crate) fn new(history: Vec<Event>, item: u32) -> OriginalItem {
         let mut original = OriginalItem::default();
         for event in history {
@@ -47,7 +48,8 @@ impl OriginalItem {
         original
     }
 
-    /// At most one event for each recipient that the report is about. The caller sets id, time and node.
+    /// Returns at most one event per recipient that the report concerns. The caller sets id, time
+    /// and node.
     pub(crate) fn events(&self, report: &Report) -> Vec<Event> {
         let mut events: Vec<Event> = match report {
             Report::Bounce(bounce) => self.bounces(bounce),
@@ -76,7 +78,8 @@ impl OriginalItem {
             .collect()
     }
 
-    /// The text is read only if the status fields name none of the recipients.
+    /// Returns the late bounce events. Falls back to the free text only if the status fields name
+    /// none of the recipients.
     fn bounces(&self, bounce: &Bounce) -> Vec<Event> {
         let listed = bounce.failures.iter().filter_map(|one| self.bounce(one));
         let listed: Vec<Event> = listed.collect();

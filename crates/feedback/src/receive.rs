@@ -1,4 +1,4 @@
-//! What becomes of a message to a feedback address.
+//! Handles a message sent to a feedback address.
 
 use std::time::Duration;
 
@@ -15,18 +15,20 @@ use crate::record;
 use crate::report::{Report, mentioned_addresses};
 use crate::return_paths::ReturnPaths;
 
-/// The history is written in the background, so it may not have a message that is younger than this yet; ms.
+/// Maximum lag of the history, in ms. The history is written in the background, so younger messages
+/// may be missing.
 const HISTORY_LAG_MS: u64 = 60_000;
-/// Pauses before the searches for such a message, ms. After the last search the report is deferred.
+/// Delays before each history lookup of a recent message, in ms. After the last lookup the report
+/// is deferred.
 const LOOKUP_DELAYS_MS: [u64; 4] = [0, 200, 800, 2_000];
 
 /// A queued message to a feedback address.
 pub struct Incoming<'a> {
-    /// Its only recipient.
+    /// The message's only recipient.
     pub recipient: &'a Mailbox,
     /// The tenant of the recipient's domain.
     pub tenant: &'a str,
-    /// The message, or at least its first [`crate::REPORT_BYTES_MAX`] octets.
+    /// The message, or at least its first [`crate::REPORT_BYTES_MAX`] bytes.
     pub content: &'a [u8],
     /// Cluster time, ms since the Unix epoch.
     pub now_ms: u64,
@@ -37,13 +39,13 @@ pub struct Incoming<'a> {
 /// What the delivery node does with the message.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Disposition {
-    /// It sends it to the original sender.
+    /// Forward the message to the original sender.
     Forward(Mailbox),
-    /// It settles it without sending it, with this explanation.
+    /// Settle the message with this explanation, without sending it.
     Consume(&'static str),
 }
 
-/// Why a message is discarded: the label of the metric, and the explanation.
+/// The reason for discarding a message: metric label and explanation.
 type DiscardReason = (&'static str, &'static str);
 
 const FORGED: DiscardReason = (
@@ -61,10 +63,10 @@ const SENDER_UNKNOWN: DiscardReason = (
 );
 
 impl ReturnPaths {
-    /// Verifies a message, and records the late bounces or complaints in it. Calling it again records nothing twice.
+    /// Verifies a message and records its late bounces or complaints. Idempotent.
     ///
     /// # Errors
-    /// The queue cannot answer at the moment, so the message has to be deferred.
+    /// Fails if the queue is temporarily unavailable. The caller must defer the message.
     pub async fn receive(
         &self,
         queue: &QueueClient,
@@ -101,7 +103,7 @@ impl ReturnPaths {
                 }
                 Ok(false) if outcome == "recorded" => {}
                 Ok(false) => outcome = "repeated",
-                // A full table must not keep the report from the sender.
+                // A full table must not stop the report from reaching the sender.
                 Err(CallError::Declined { text }) => {
                     tracing::warn!(id = %reference.message, "a report is forwarded, but not fully recorded: {text}");
                     outcome = "not_recorded";
@@ -130,7 +132,8 @@ impl ReturnPaths {
     }
 }
 
-/// A complaint about redirected mail comes from whoever got it, not from its recipient.
+/// Returns whether mail to `recipient` is redirected. A complaint then comes from the redirect
+/// target, not from `recipient`.
 fn is_redirected(catalog: &Catalog, recipient: &str) -> bool {
     Mailbox::parse(recipient, true).is_ok_and(|mailbox| {
         matches!(
@@ -140,7 +143,7 @@ fn is_redirected(catalog: &Catalog, recipient: &str) -> bool {
     })
 }
 
-/// Mail to a forged return path is not even parsed.
+/// Verifies the return path and parses the report. Mail to a forged return path is not parsed.
 fn authenticate(
     key: &Key,
     incoming: &Incoming<'_>,

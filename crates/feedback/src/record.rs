@@ -1,8 +1,9 @@
-//! Records an event once, however often its report comes.
+//! Records a feedback event once, even if its report arrives repeatedly.
 //!
-//! One entry writes the event and a marker. The marker holds the event's time until the suppression rule has seen the event, and is empty
-//! afterwards. So a retry finishes what a crash left undone, and a copy of the report neither counts as a second day nor brings back a
-//! suppression that a person removed.
+//! One log entry writes the event and a marker record. The marker holds the event's time until the
+//! suppression rule has processed the event, and is empty afterwards. A retry therefore finishes
+//! work interrupted by a crash. A duplicate report neither counts as a second day nor restores a
+//! manually removed suppression.
 
 use bytes::Bytes;
 use events::{Event, EventId};
@@ -13,7 +14,7 @@ use resource::SuppressionSettings;
 
 use crate::address::{DAY_MS, VALID_MS};
 
-/// Returns whether the event is new.
+/// Records `event` unless it is already recorded. Returns whether the event is new.
 pub(crate) async fn record_once(
     queue: &QueueClient,
     mut event: Event,
@@ -31,7 +32,7 @@ pub(crate) async fn record_once(
         key: key.into(),
         value: Some(Bytes::copy_from_slice(&event.time_ms.to_be_bytes())),
         expected: Some(0),
-        // It outlives the address.
+        // The marker outlives the signed return path.
         expires_ms: event.message.timestamp_ms() + VALID_MS + DAY_MS,
     };
     let mut found = records

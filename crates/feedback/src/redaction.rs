@@ -1,4 +1,4 @@
-//! Tells a redacted address in a complaint from the address of somebody else.
+//! Distinguishes a redacted recipient address in a complaint from an unrelated address.
 
 /// Words that stand in for a local part or a domain.
 const PLACEHOLDERS: [&str; 7] = [
@@ -10,7 +10,7 @@ const PLACEHOLDERS: [&str; 7] = [
     "removed",
     "undisclosed",
 ];
-/// Characters of a digest that stands in for a local part, at least: 80 bits in hexadecimal.
+/// Minimum length of a digest that replaces a local part: 80 bits in hexadecimal.
 const DIGEST_CHARS_MIN: usize = 20;
 
 /// Whether `named` can be a redacted form of `recipient`. Both are in lower case.
@@ -26,7 +26,8 @@ pub(crate) fn may_be_redaction_of(named: &str, recipient: &str) -> bool {
     is_same_domain && (is_placeholder(local) || is_masked(local, real_local) || is_digest(local))
 }
 
-/// `redacted`, `[removed]`, `xxx`, or nothing but punctuation.
+/// Returns whether `text` is a placeholder such as `redacted`, `[removed]` or `xxx`, or only
+/// punctuation.
 fn is_placeholder(text: &str) -> bool {
     let word = text.trim_matches(|c: char| !c.is_alphanumeric());
     word.is_empty()
@@ -34,7 +35,8 @@ fn is_placeholder(text: &str) -> bool {
         || word.len() >= 3 && word.bytes().all(|b| b == b'x')
 }
 
-/// `b***b` for `bob`: the visible start and end must agree.
+/// Returns whether `text` is a masked form of `real`, such as `b***b` for `bob`. The visible prefix
+/// and suffix must match.
 fn is_masked(text: &str, real: &str) -> bool {
     let (Some((start, _)), Some((_, end))) = (text.split_once('*'), text.rsplit_once('*')) else {
         return false;
@@ -42,7 +44,7 @@ fn is_masked(text: &str, real: &str) -> bool {
     real.starts_with(start) && real.ends_with(end)
 }
 
-/// Hexadecimal, or base64 with padding.
+/// Returns whether `text` looks like a digest in hexadecimal or padded base64.
 fn is_digest(text: &str) -> bool {
     let is_base64 = |b: u8| b.is_ascii_alphanumeric() || b"+/-_".contains(&b);
     let unpadded = text.trim_end_matches('=');

@@ -1,7 +1,8 @@
-//! Which mail gets a signed return path, and where the key comes from.
+//! Decides which mail gets a signed return path, and loads the signing key.
 //!
-//! The key is a record in the queue, made by the first node that needs it. So nodes without sealing keys share it too, and no rotation of
-//! sealing keys or certificates invalidates an address.
+//! The key is a record in the queue, created by the first node that needs it. Nodes without sealing
+//! keys can therefore use it, and rotating sealing keys or certificates does not invalidate
+//! addresses.
 
 use std::time::{Duration, Instant};
 
@@ -15,27 +16,29 @@ use tokio::sync::{Mutex, OnceCell};
 
 use crate::address::{DAY_MS, Key, VALID_MS};
 
-/// The key's record, which no tenant may read.
+/// Name of the record that stores the signing key. No tenant may read it.
 const KEY_RECORD: &[u8] = b"return-path/-/key";
-/// Every queue has this shard.
+/// The shard that stores the key. Shard 0 always exists.
 const KEY_SHARD: u32 = 0;
 /// How long mail waits for the key, with its connection open.
 const KEY_TIMEOUT: Duration = Duration::from_secs(10);
 /// After a failure, mail does not wait for the key again for this long.
 const KEY_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Older mail keeps its sender, because the address would expire while next hops still retry; ms.
+/// Maximum age of a message that gets a signed return path, in ms. For older mail the address would
+/// expire while next hops still retry.
 const AGE_MS_MAX: u64 = VALID_MS - 7 * DAY_MS;
 
 /// Signs return paths, and processes the mail that comes back to them.
 #[derive(Default)]
 pub struct ReturnPaths {
     key: OnceCell<Key>,
-    /// When and why the key last failed to load. Whoever loads it holds the lock.
+    /// Time and cause of the last failure to load the key. The lock is held while loading.
     failure: Mutex<Option<(Instant, String)>>,
 }
 
 impl ReturnPaths {
-    /// The return path for an item, given as message id and number; `None`: it keeps its own, and bounces go there directly.
+    /// Returns the signed return path for a queue item (message id and item number). `None` means
+    /// that the item keeps its sender, who receives bounces directly.
     pub async fn sign(
         &self,
         queue: &QueueClient,
@@ -45,7 +48,7 @@ impl ReturnPaths {
         sender: &Mailbox,
     ) -> Option<Mailbox> {
         let message = handout.message.as_ref()?;
-        // Mail that passes the relay a second time keeps the address of the first.
+        // Mail that passes through the relay again keeps the return path from its first pass.
         if !message.has_principal || is_feedback_address(sender) {
             return None;
         }
@@ -93,7 +96,7 @@ impl ReturnPaths {
     }
 }
 
-/// Reads the key, and makes it if there is none. Of nodes that race, one wins and all read its key.
+/// Reads the key, creating it if missing. If nodes race, one write wins and all read that key.
 async fn load_key(queue: &QueueClient) -> Result<Key, CallError> {
     let records = queue.records();
     loop {

@@ -1,4 +1,5 @@
-//! Who calls, and whether they have a verb on a RelayCluster. Only grants are cached, so a new role works at once.
+//! Authenticates callers and checks their RBAC verbs on a RelayCluster. Only successful checks are
+//! cached, so a new role works immediately.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,20 +13,21 @@ use tonic::Status;
 
 use crate::cache::Cache;
 
-/// The longest name of a Kubernetes object, in bytes.
+/// Maximum length of a Kubernetes object name, in bytes.
 const NAME_BYTES_MAX: usize = 253;
-/// Reviews under way at once. They need no valid token, and they share the API server's capacity
-/// for the operator with its controllers and its Lease.
+/// Maximum number of concurrent reviews. Callers can trigger them without a valid token, and they
+/// share the operator's API server capacity with its controllers and its Lease.
 const REVIEWS_MAX: usize = 16;
 
 /// An RBAC verb on a RelayCluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Verb {
-    /// Look at the queue.
+    /// Inspect the queue.
     Get,
     /// Change the queue.
     Update,
-    /// Read queued messages. It is a verb, not a subresource, because `get` on `*` would match that.
+    /// Read queued messages. It is a verb, not a subresource, because `get` on `*` would match
+    /// that.
     ReadContent,
 }
 
@@ -42,16 +44,18 @@ impl fmt::Display for Verb {
 /// A RelayCluster, or one tenant's part of it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Relay {
-    /// Its namespace.
+    /// The RelayCluster's namespace.
     pub namespace: String,
-    /// Its name.
+    /// The RelayCluster's name.
     pub name: String,
-    /// The namespace whose mail alone is meant. The caller then needs the verb on that namespace's RelayDomains instead.
+    /// Limits the call to this namespace's mail. The caller then needs the verb on that namespace's
+    /// RelayDomains instead.
     pub tenant: Option<String>,
 }
 
 impl Relay {
-    /// Parses `NAMESPACE/NAME`. Both parts and the tenant end up in URLs of the API server.
+    /// Parses `NAMESPACE/NAME`. Both parts and the tenant are validated, because they end up in API
+    /// server URLs.
     pub(crate) fn parse(text: &str, tenant: Option<&str>) -> Result<Relay, Status> {
         let letter = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
         let valid = |part: &str| {
@@ -76,16 +80,16 @@ impl Relay {
     }
 }
 
-/// The two questions to the API server.
+/// Authentication and authorization checks, as done by the API server.
 #[async_trait]
 pub trait Reviewer: Send + Sync {
-    /// The owner of a token, or `None` if the token is not valid.
+    /// Returns the token's user, or `None` if the token is invalid.
     async fn authenticate(&self, token: &str) -> Result<Option<User>, Status>;
-    /// Whether the user has the verb on the RelayCluster.
+    /// Returns whether the user has the verb on the RelayCluster.
     async fn allows(&self, user: &User, verb: Verb, relay: &Relay) -> Result<bool, Status>;
 }
 
-/// A right that a caller claims to have.
+/// A caller's token and the permission that the call needs.
 pub struct AccessRequest {
     pub token: String,
     pub verb: Verb,
@@ -95,7 +99,8 @@ pub struct AccessRequest {
 pub struct Access {
     reviewer: Arc<dyn Reviewer>,
     reviews: Semaphore,
-    /// The key has the token's digest: tokens are not kept beyond their call.
+    /// Cached successful checks. The key holds the token's digest, so tokens do not outlive their
+    /// call.
     pub grants: Cache<(Vec<u8>, Verb, Relay), User>,
 }
 
@@ -108,7 +113,7 @@ impl Access {
         }
     }
 
-    /// The user, if the claim holds.
+    /// Authenticates and authorizes a call, and returns the user.
     pub async fn check(&self, claim: &AccessRequest) -> Result<User, Status> {
         let token = digest(&SHA256, claim.token.as_bytes()).as_ref().to_vec();
         let key = (token, claim.verb, claim.relay.clone());
@@ -163,7 +168,7 @@ mod tests {
         assert!(Relay::parse("mail/a", Some("")).is_err());
     }
 
-    /// An API server that counts reviews and never answers.
+    /// An API server that counts reviews and never responds.
     #[derive(Default)]
     struct UnresponsiveReviewer(AtomicUsize);
 

@@ -1,4 +1,5 @@
-//! Results that expire. Concurrent callers share one cell, so a command that calls every shard causes one lookup.
+//! A cache with a TTL. Concurrent callers share one cell, so a command that calls every shard
+//! causes one lookup.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -7,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::OnceCell;
 
-/// Entries of a cache, whose keys callers choose. Further results are not cached.
+/// Maximum number of cache entries, since callers choose the keys. Further results are not cached.
 const ENTRIES_MAX: usize = 256;
 
 type Entry<V> = (Instant, Arc<OnceCell<V>>);
@@ -25,11 +26,12 @@ impl<K: Eq + Hash, V> Cache<K, V> {
         }
     }
 
-    /// The cell for a key. Its age counts from its creation, however late it is filled and however often it is used.
+    /// Returns the cell for a key. The TTL runs from the cell's creation, regardless of when it is
+    /// filled or used.
     pub fn cell(&self, key: K, now: Instant) -> Arc<OnceCell<V>> {
         self.sweep(now);
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
-        // Failed lookups would let anybody fill the cache with invented tokens.
+        // Drop failed lookups, or anyone could fill the cache with made-up tokens.
         entries.retain(|_, (_, cell)| cell.initialized() || Arc::strong_count(cell) > 1);
         if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
             return Arc::default();
@@ -38,7 +40,7 @@ impl<K: Eq + Hash, V> Cache<K, V> {
         cell.clone()
     }
 
-    /// Drops what has expired.
+    /// Removes expired entries.
     pub fn sweep(&self, now: Instant) {
         let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         entries.retain(|_, (created, _)| now < *created + self.ttl);

@@ -1,5 +1,6 @@
-//! One call: it is authorized by its headers before its body is read, forwarded without those headers, and authorized again for
-//! as long as answers flow. On the wire a unary call is a server stream of one message, so both take the same path.
+//! Forwards one call. The call is authorized from its headers before its body is read, forwarded
+//! without those headers, and reauthorized while responses stream. On the wire, a unary call is a
+//! server stream of one message, so both take the same path.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -24,11 +25,13 @@ use crate::codec::RawCodec;
 use crate::methods::{self, Prepare};
 use crate::upstream::Upstream;
 
-/// The largest request, in bytes. An action on 1,000 items, the most that a node takes, has about 25 KiB.
+/// Maximum request size, in bytes. An action on 1,000 items, the most that a node accepts, is about
+/// 25 KiB.
 const REQUEST_BYTES_MAX: usize = 256 * 1024;
-/// Octets of an answer at most: the largest search of the history fits.
+/// Maximum response size, in bytes. It fits the largest history search.
 const RESPONSE_BYTES_MAX: usize = 6 * MESSAGE_BYTES_MAX;
-/// Identifies a token. The API server's audit log says who created a ServiceAccount token with this id.
+/// Key of the token's id in the user's extra info. The API server's audit log shows who created the
+/// ServiceAccount token with that id.
 const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 
 #[derive(Clone)]
@@ -49,7 +52,8 @@ impl Forwarder {
         }))
     }
 
-    /// Closes connections and deletes certificates also when no further call comes.
+    /// Periodically expires cache entries, so that connections and certificates are released even
+    /// without further calls.
     pub async fn sweep(self) {
         loop {
             tokio::time::sleep(self.0.config.cache_ttl).await;
@@ -144,7 +148,7 @@ struct Call {
 
 impl Call {
     async fn send(&self, request: Bytes) -> Result<Streaming<Bytes>, Status> {
-        // The client decides how long after the headers its request arrives.
+        // Check again, because the client can delay the request body long after the headers.
         self.shared.access.check(&self.claim).await?;
         let channel = self.upstream.channel(&self.node).await?;
         let user = self.user.username.as_deref().unwrap_or_default();
@@ -176,7 +180,7 @@ impl Call {
     }
 }
 
-/// The source of a transport error does not travel over gRPC, so it goes into the message.
+/// Moves a transport error's source into the message, because gRPC does not transmit the source.
 fn with_cause(status: Status) -> Status {
     match std::error::Error::source(&status) {
         Some(_) => Status::unavailable(describe_status(&status)),
@@ -208,7 +212,7 @@ impl ServerStreamingService<Bytes> for CallService {
     }
 }
 
-/// The answers of a node, for as long as the caller keeps the right.
+/// A node's response stream, which ends when the caller loses the permission.
 struct AuthorizedStream {
     call: Arc<Call>,
     messages: Streaming<Bytes>,

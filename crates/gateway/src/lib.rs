@@ -30,19 +30,20 @@ pub use async_trait::async_trait;
 pub use tonic::Status;
 pub use upstream::{Directory, Queue};
 
-/// How long a granted right and a relay's certificates are cached, and how often an open stream is checked. A withdrawn role
-/// therefore ends a stream after at most twice this time.
+/// How long a granted right and a relay's certificates are cached, and how often an open stream is
+/// checked. A withdrawn role therefore ends a stream after at most twice this time.
 pub const CACHE_TTL: Duration = Duration::from_secs(10);
-/// How long a call waits for the API server. It is less than the 5 s that a client waits, so that the client learns the cause.
+/// Timeout for API server requests. It is below the client's 5 s timeout, so the client learns the
+/// cause.
 const API_TIMEOUT: Duration = Duration::from_secs(4);
-/// Pings at this interval find clients that disappeared behind their port-forward.
+/// Interval of HTTP/2 pings, which detect clients that disappeared behind their port-forward.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// Concurrent calls on one connection; further ones wait. A command makes one call for each shard.
+/// Maximum concurrent calls per connection. Further calls wait. A command makes one call per shard.
 const CALLS_MAX: u32 = 512;
 
-/// What the gateway works with.
+/// Gateway configuration.
 pub struct Config {
-    /// Decides who may do what. A `kube::Client` is one.
+    /// Authenticates and authorizes callers. `kube::Client` implements this.
     pub reviewer: Arc<dyn Reviewer>,
     /// Finds the queue of a relay.
     pub directory: Arc<dyn Directory>,
@@ -52,7 +53,8 @@ pub struct Config {
     pub cache_ttl: Duration,
 }
 
-/// Serves until the runtime ends, and returns the port. Tokens arrive unencrypted, so it listens on loopback only.
+/// Starts the gateway in the background and returns its port. It listens on loopback only, because
+/// tokens arrive unencrypted.
 ///
 /// # Errors
 /// The port cannot be bound.
@@ -74,7 +76,7 @@ pub async fn serve(port: u16, config: Config) -> std::io::Result<u16> {
     Ok(port)
 }
 
-/// Limits the wait for the API server.
+/// Applies `API_TIMEOUT` to an API server request.
 async fn with_api_timeout<T>(
     request: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {

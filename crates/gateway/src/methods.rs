@@ -1,7 +1,8 @@
-//! The methods that the gateway forwards, and the verb on the RelayCluster that each needs. All others are refused.
+//! The methods that the gateway forwards, and the verb on the RelayCluster that each needs. All
+//! others are refused.
 //!
-//! `WatchConfig` is left out because documents hold password verifiers, `Fetch` because it returns bodies unlogged, and `PutConfig`
-//! because on Kubernetes the operator writes the configuration.
+//! `WatchConfig` is left out because documents hold password verifiers, `Fetch` because it returns
+//! bodies unlogged, and `PutConfig` because on Kubernetes the operator writes the configuration.
 
 use std::fmt::Debug;
 
@@ -12,12 +13,14 @@ use tonic::Status;
 
 use crate::access::Verb::{self, Get, ReadContent, Update};
 
-/// Takes a request and the user's name. Returns the request to forward, and its description for the log of changes.
+/// Takes a request and the user's name. Returns the request to forward and a description for the
+/// audit log.
 pub type Prepare = fn(Bytes, &str) -> Result<(Bytes, String), Status>;
 
 const PACKAGE: &str = "/postroad.v1.";
 
-/// Unary and server-streaming methods can be listed. A request that names its actor needs a function like [`act`].
+/// The forwarded methods, which must be unary or server-streaming. A request that names its actor
+/// needs a function like [`act`].
 const METHODS: &[(&str, Verb, Prepare)] = &[
     ("Queue/WatchTopology", Get, unchanged),
     ("Admin/Status", Get, unchanged),
@@ -27,7 +30,7 @@ const METHODS: &[(&str, Verb, Prepare)] = &[
     ("Admin/ReadContent", ReadContent, read_content),
     ("Admin/Members", Get, unchanged),
     ("Config/ConfigStatus", Get, without_documents),
-    // The answer lists accounts and webhooks, which Kubernetes' `view` role must not see.
+    // The response lists accounts and webhooks, which Kubernetes' `view` role must not see.
     ("Config/TenantResources", Update, list_resources),
     ("Records/Get", Get, unchanged),
     ("Records/List", Get, unchanged),
@@ -100,7 +103,8 @@ fn act(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     Ok((act.encode_to_vec().into(), description))
 }
 
-/// Replaces the actor as [`act`] does. The reason is free text and may name a person, so it is not logged.
+/// Replaces the actor as [`act`] does. The reason is free text and may name a person, so it is not
+/// logged.
 fn pause(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     let mut decoded: v1::PauseRequest = decode(request)?;
     let description = match &mut decoded.pause {
@@ -121,14 +125,15 @@ fn pause(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     Ok((decoded.encode_to_vec().into(), description))
 }
 
-/// Replaces the actor as [`act`] does. The queue node logs the reading.
+/// Replaces the actor as [`act`] does. The queue node logs the read.
 fn read_content(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     let mut decoded: v1::ReadContentRequest = decode(request)?;
     decoded.actor = user.into();
     Ok((decoded.encode_to_vec().into(), String::new()))
 }
 
-/// Keys hold mail addresses, so only their number is logged. Events come from nodes, never from people.
+/// Logs only the number of records, because keys hold mail addresses. Rejects events, which only
+/// nodes may write.
 fn write_records(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
     let batch: v1::WriteRecordsRequest = decode(request.clone())?;
     if !batch.events.is_empty() {
@@ -138,7 +143,8 @@ fn write_records(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
     Ok((request, description))
 }
 
-/// The list of documents has their digests, and an account's digest is derived from its password.
+/// Rejects requests for the document list. It contains digests, and an account's digest is derived
+/// from its password.
 fn without_documents(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     match decode::<v1::ConfigStatusRequest>(request.clone())?.limit {
         0 => unchanged(request, user),

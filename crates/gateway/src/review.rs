@@ -16,7 +16,8 @@ use crate::access::{Relay, Reviewer, User, Verb};
 impl Reviewer for Client {
     async fn authenticate(&self, token: &str) -> Result<Option<User>, Status> {
         let reviews: Api<TokenReview> = Api::all(self.clone());
-        // A user's own token is for the API server. One that the plugin created is for the gateway alone.
+        // A user's own token has the API server's audience. A token created by the plugin has only
+        // the gateway's.
         for audiences in [None, Some(vec![Gateway::AUDIENCE.to_owned()])] {
             let mut review = TokenReview::default();
             review.spec.token = Some(token.to_owned());

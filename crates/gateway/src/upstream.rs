@@ -1,4 +1,5 @@
-//! The connections to one relay's queue nodes. They and their certificate are kept for seconds only, so they follow a CA rotation.
+//! Connections to one relay's queue nodes. The connections and their certificate last only seconds,
+//! so they follow a CA rotation.
 
 use std::error::Error;
 use std::fs::{self, Permissions};
@@ -21,20 +22,22 @@ use crate::cache::Cache;
 /// Validity of the gateway's certificate. It is needed for seconds; the rest allows for clock skew.
 const CERTIFICATE_VALIDITY: Duration = Duration::from_secs(60 * 60);
 
-/// Knows where relays keep their queues.
+/// Looks up the queue of a relay.
 #[async_trait]
 pub trait Directory: Send + Sync {
-    /// The queue of a relay. It is asked only for callers who were authorized.
+    /// Returns a relay's queue. Called only for authorized callers.
     async fn find(&self, relay: &Relay) -> Result<Queue, Status>;
 }
 
 /// How to reach the queue of a relay.
 pub struct Queue {
-    /// An address that leads to any of its nodes.
+    /// An address that reaches any queue node.
     pub service: String,
-    /// Whether an address is that of one of its nodes. The gateway connects to no other.
+    /// Returns whether an address belongs to one of the queue's nodes. The gateway connects to no
+    /// other address.
     pub has_node: Box<dyn Fn(&str) -> bool + Send + Sync>,
-    /// The CA that signs the gateway's certificate, followed by any other CA certificate that the nodes' may come from.
+    /// The CA that signs the gateway's certificate, followed by any other CA that may have signed
+    /// the nodes' certificates.
     pub ca: pki::CertificateAndKey,
 }
 
@@ -47,7 +50,8 @@ pub struct Upstream {
 }
 
 impl Upstream {
-    /// A tenant's calls use a tenant's certificate, which a node that cannot enforce the limit refuses in the handshake.
+    /// Issues a client certificate for the queue. A tenant's calls use a tenant certificate, which
+    /// a node that cannot enforce the restriction rejects in the handshake.
     pub fn new(queue: Queue, tenant: Option<&str>, state: &Path) -> Result<Upstream, Status> {
         let (tls, files) = issue(&queue.ca, tenant, state).map_err(|error| {
             Status::internal(format!(
@@ -62,7 +66,7 @@ impl Upstream {
         })
     }
 
-    /// The channel to the node that a caller names.
+    /// Returns the channel to the node that the caller named.
     pub async fn channel(&self, node: &str) -> Result<Channel, Status> {
         let address = match node {
             Gateway::ANY_NODE => self.queue.service.as_str(),
@@ -96,7 +100,8 @@ fn issue(
     fs::write(files.path().join(pki::CA_CERTIFICATE), &ca.certificate)?;
     fs::write(files.path().join(pki::NODE_CERTIFICATE), &own.certificate)?;
     fs::write(files.path().join(pki::NODE_KEY), &own.key)?;
-    // Loading reports the expiry as a metric, and this one would raise an alert.
+    // Loading records the expiry as a metric, and this short-lived certificate would trigger an
+    // alert.
     let tls = metrics::with_local_recorder(&metrics::NoopRecorder, || NodeTls::load(files.path()))?;
     Ok((tls, files))
 }

@@ -1,4 +1,5 @@
-//! Fills this node's gaps from other nodes. Snapshots carry no events, so a new replica gets its history this way too.
+//! Fills this node's gaps from other nodes. Snapshots carry no events, so a new replica gets its
+//! history this way too.
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,9 +11,9 @@ use tonic::Status;
 use crate::handle::History;
 use crate::peers::{Peer, Peers};
 
-/// The pause after a round that left gaps. It doubles while they stay the same.
+/// Initial backoff after a round that left gaps. It doubles while the gaps stay the same.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// The longest pause: a node that comes back may have what all others lack.
+/// Maximum backoff. Retries continue because a returning node may have events that all others lack.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
 type Gaps = Vec<(u32, RangeInclusive<u64>)>;
@@ -75,7 +76,7 @@ fn gaps(history: &History) -> Gaps {
     hosted.into_iter().flat_map(of).collect()
 }
 
-/// Returns the number of entries that are no longer missing.
+/// Fills one gap from a peer. Returns the number of entries recovered.
 async fn fill(
     history: &History,
     peer: &mut Peer,
@@ -103,7 +104,7 @@ async fn fill(
             Some(next) if next > first => first = next,
             _ => return Ok(filled),
         }
-        // Both disks are left to mail for half of the time.
+        // Sleep half of the time, leaving both disks free for mail.
         tokio::time::sleep(began.elapsed()).await;
     }
 }

@@ -7,23 +7,25 @@ use metrics::{counter, gauge};
 
 use crate::handle::{History, HistorySettings};
 
-/// The history leaves this share of the disk free for mail, so that it has shrunk before a burst is refused.
+/// The history leaves this share of the disk free for mail, so that it has shrunk before a burst is
+/// refused.
 const MARGIN_PERCENT: u64 = 5;
-/// Octets of that margin at most: seconds of mail at any rate that a disk can write.
+/// Maximum free-space margin in bytes: seconds of mail at any disk's write rate.
 const MARGIN_BYTES_MAX: u64 = 1 << 30;
-/// Octets by which the budget changes, so that not every message changes it. One step is kept even on a full disk.
+/// Granularity of the budget in bytes, so that it does not change with every message. One step is
+/// kept even on a full disk.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// The queue's disk, in octets.
+/// Capacity and free space of the queue's disk, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct Disk {
-    /// Its size; 0 while that is unknown.
+    /// Total size, or 0 if not yet known.
     pub limit: u64,
-    /// What can still be written before mail is refused.
+    /// Bytes that can be written before mail is rejected.
     pub available: u64,
 }
 
-/// `used`: the octets of history when the disk was measured.
+/// Computes the retention limits. `used` is the history's size in bytes when the disk was measured.
 fn retention(settings: Option<HistorySettings>, disk: Disk, used: u64) -> Retention {
     let (days, percent) = settings.map_or((u32::MAX, 100), |it| {
         (it.days, it.max_share_percent.min(100))
@@ -43,13 +45,15 @@ fn retention(settings: Option<HistorySettings>, disk: Disk, used: u64) -> Retent
 }
 
 impl History {
-    /// Applies the settings and updates the metrics. `previous` is the last result of this function.
+    /// Applies the settings and updates the metrics. `previous` is the last result of this
+    /// function.
     pub(crate) fn apply_budget(&self, disk: Disk, previous: Statistics) -> Statistics {
         let Ok(store) = self.store() else {
             return previous;
         };
         let now = store.statistics();
-        // The disk may have been measured before the last deletion, whose octets must not be taken twice.
+        // The disk may have been measured before the last deletion, whose bytes must not be
+        // subtracted twice.
         let limits = retention(
             *self.config.settings.borrow(),
             disk,

@@ -3,9 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-/// A larger step forward is in doubt. The queue draws the line for its own expiries here too.
+/// Largest forward clock jump that is trusted immediately. The queue uses the same limit for its
+/// own expiries.
 const STEP_MAX_MS: u64 = 24 * 60 * 60 * 1000;
-/// How long the node must run after such a step before the step counts.
+/// How long the node must run after a larger jump before it is trusted.
 const JUMP_GRACE_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub struct RetentionClock {

@@ -14,7 +14,8 @@ use tonic::Status;
 
 use crate::start::HistoryStart;
 
-/// How long a metadata flush waits for the history. After that it goes ahead, and a crash may leave a gap.
+/// How long a metadata flush waits for the history. After that it goes ahead, and a crash may leave
+/// a gap.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a closing node waits for running queries.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,7 +25,7 @@ const SEARCH_THREADS: usize = 4;
 const CURSOR_THREADS: usize = 4;
 /// How long a query waits for a thread before it is refused.
 const THREAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Reads in progress at most. Every sink and every `log --follow` keeps one waiting for each shard.
+/// Maximum concurrent reads. Every webhook and every `log --follow` keeps one waiting per shard.
 pub const READERS_MAX: usize = 16_384;
 
 /// How much history a cluster keeps.
@@ -39,10 +40,11 @@ pub struct HistorySettings {
 /// How the history is connected to the rest of the program.
 #[derive(Clone)]
 pub struct HistoryConfig {
-    /// The settings as they change. Until they are known, events are recorded and deleted only for lack of space.
+    /// The settings as they change. Until they are known, events are recorded and deleted only for
+    /// lack of space.
     pub settings: watch::Receiver<Option<HistorySettings>>,
-    /// Gets the bounces in which a recipient's own host did not know the recipient, of the shards that this node leads.
-    /// This also works while the history is off.
+    /// Receives unknown-recipient bounces from the recipient's own mail host, for shards that this
+    /// node leads. Works even when the history is disabled.
     pub bounces: Option<mpsc::Sender<Event>>,
 }
 
@@ -59,17 +61,20 @@ impl Default for HistoryConfig {
 pub struct History {
     /// The store, or why there is none.
     store: Mutex<Result<Arc<Store>, String>>,
-    /// The shards of which this node has a replica. The store also has those that are being handed over.
+    /// The shards of which this node has a replica. The store also has those that are being handed
+    /// over.
     hosted: Mutex<BTreeSet<u32>>,
     pub(crate) config: HistoryConfig,
-    /// Follows the settings only after the store has, because a store that is off drops what it is given.
+    /// Whether the history is enabled. Updated only after the store's retention, because a disabled
+    /// store drops events.
     pub(crate) on: AtomicBool,
     pub(crate) start: HistoryStart,
     /// The time that the replicas had reached when the node started, or 0.
     pub(crate) last_ms: u64,
     /// For each shard, changes when it has new events.
     pub(crate) changes: Vec<watch::Sender<()>>,
-    /// Another node waits to hand over its history, so backfill should not pause.
+    /// Set when another node is waiting to hand over its history, so that backfill skips its
+    /// backoff.
     pub(crate) offered: AtomicBool,
     pub(crate) searches: Arc<Semaphore>,
     pub(crate) cursors: Arc<Semaphore>,
@@ -124,7 +129,8 @@ impl History {
         Arc::new(history)
     }
 
-    /// This node has a replica that continues after the entry `applied`. What the store lacks up to there is a gap.
+    /// Registers a local replica that continues after entry `applied`. Events missing up to there
+    /// become a gap.
     pub fn host(&self, shard: u32, applied: u64) {
         self.hosted().insert(shard);
         if let Ok(store) = self.store() {
@@ -132,7 +138,7 @@ impl History {
         }
     }
 
-    /// This node gave up its replica. The shard's history stays until the other replicas have it.
+    /// Unregisters a removed replica. The shard's history is kept until the other replicas have it.
     pub fn retire(&self, shard: u32) {
         self.hosted().remove(&shard);
     }
@@ -158,7 +164,7 @@ impl History {
         }
     }
 
-    /// The entries up to `index` were applied while the history was off.
+    /// Records that the entries up to `index` were applied while the history was disabled.
     pub fn omit(&self, shard: u32, index: u64) {
         self.start.raise(shard, index);
     }
@@ -178,16 +184,16 @@ impl History {
         }
     }
 
-    /// Makes recorded events durable. Call it before a metadata flush: only later entries are applied again after a crash.
-    /// Blocking, for a second at most.
+    /// Makes recorded events durable. Call it before a metadata flush: only later entries are
+    /// applied again after a crash. Blocking, for a second at most.
     pub fn sync(&self) {
         if self.is_on() && self.store().is_ok_and(|store| !store.sync(SYNC_TIMEOUT)) {
             metrics::counter!("postroad_history_sync_failures_total").increment(1);
         }
     }
 
-    /// Closes the store, so that it can be opened again while connections still hold this value. Returns false if a query
-    /// still uses it. Blocking.
+    /// Closes the store, so that it can be opened again while connections still hold this value.
+    /// Returns false if a query still uses it. Blocking.
     pub fn close(&self) -> bool {
         let store = std::mem::replace(
             &mut *lock(&self.store),
@@ -214,7 +220,7 @@ impl History {
         lock(&self.hosted)
     }
 
-    /// Uses the store on one of these blocking threads.
+    /// Runs `work` on the store in a blocking thread, limited by the `threads` semaphore.
     pub(crate) async fn query<T: Send + 'static>(
         &self,
         threads: &Arc<Semaphore>,

@@ -1,6 +1,8 @@
-//! Deletes the history of a replica that this node gave up, once the other replicas need none of it.
+//! Deletes the history of a replica that this node gave up, once the other replicas need none of
+//! it.
 //!
-//! A leaving node stays in the cluster until then, so history survives even if all replicas of a shard move at once.
+//! A leaving node stays in the cluster until then, so history survives even if all replicas of a
+//! shard move at once.
 
 use std::time::{Duration, Instant};
 
@@ -11,10 +13,11 @@ use tonic::Code;
 use crate::handle::History;
 use crate::peers::Peers;
 
-/// How long the other replicas may copy nothing before the history is deleted anyway, so that a node can always leave.
+/// How long the other replicas may make no copy progress before the history is deleted anyway, so
+/// that a node can always leave.
 const STALL_MAX: Duration = Duration::from_secs(300);
 
-/// The gaps of the nodes that were last waited for, and since when they are the same.
+/// State of a history handover: the peers' last known gaps, and since when they are unchanged.
 #[derive(Default)]
 pub struct Handover {
     gaps: Vec<v1::EntryRange>,
@@ -86,7 +89,8 @@ async fn survey(peers: &Peers) -> (Vec<v1::ShardCoverage>, bool) {
     (copies, keeps_none)
 }
 
-/// What the shard's replicas lack, including entries that they have not reached. It is empty only if none answered.
+/// Returns the entry ranges that the shard's replicas lack, including those they have not reached.
+/// Empty only if no replica responded.
 fn missing(copies: &[v1::ShardCoverage], shard: u32) -> Vec<v1::EntryRange> {
     let mut missing = Vec::new();
     for copy in copies.iter().filter(|copy| copy.shard == shard) {

@@ -11,7 +11,7 @@ use tonic::transport::Channel;
 
 /// How long a peer has for a call, including its wait for a thread.
 const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Octets of an export at most. It is usually 1 MiB, but the events of one entry are never split.
+/// Maximum size of an export in bytes. It is usually 1 MiB, but one entry's events are never split.
 const EXPORT_BYTES_MAX: usize = 64 << 20;
 
 pub type Peer = HistoryClient<Channel>;

@@ -14,9 +14,11 @@ use tonic::{Request, Response, Status};
 
 use crate::handle::{History, READERS_MAX};
 
-/// Octets of a request at most: a filter has a few addresses and names, and waiting reads keep theirs in memory.
+/// Maximum request size in bytes. A filter holds only a few addresses and names, and waiting reads
+/// keep theirs in memory.
 const REQUEST_BYTES_MAX: usize = 32 << 10;
-/// A waiting read looks for events no more often than this, so that a filter that seldom matches costs little.
+/// A waiting read looks for events no more often than this, so that a filter that seldom matches
+/// costs little.
 const READ_INTERVAL: Duration = Duration::from_millis(100);
 
 type Answer<T> = Result<Response<T>, Status>;

@@ -1,7 +1,8 @@
-//! Where the history of each shard begins. Earlier entries were applied by an older version, or while the history was turned
-//! off, so their missing events are no loss.
+//! Where the history of each shard begins. Earlier entries were applied by an older version, or
+//! while the history was turned off, so their missing events are no loss.
 //!
-//! The file lies outside the history's directory, so that the loss of that directory shows as a gap.
+//! The file lies outside the history's directory, so that the loss of that directory shows as a
+//! gap.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -10,7 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-/// For each shard the last entry before its history. The file has one number in each line, and their CRC-32C in the first.
+/// For each shard the last entry before its history. The file has one number in each line, and
+/// their CRC-32C in the first.
 pub struct HistoryStart {
     path: PathBuf,
     indexes: Vec<AtomicU64>,
@@ -18,7 +20,8 @@ pub struct HistoryStart {
 }
 
 impl HistoryStart {
-    /// Without the file, the history begins after what is `applied`. A damaged file excuses nothing: a number that grew would hide a gap.
+    /// Loads the start indexes. Without the file, the history starts after `applied`. A corrupt
+    /// file yields 0, since an inflated index would hide a gap.
     pub fn load(data: &Path, shards: u32, applied: &BTreeMap<u32, u64>) -> HistoryStart {
         let path = data.join("history-start");
         let text = fs::read_to_string(&path);
@@ -53,7 +56,8 @@ impl HistoryStart {
             .map_or(0, |index| index.load(Relaxed))
     }
 
-    /// Whether a gap in these entries lies before the history.
+    /// Returns whether these entries precede the start of the history, so that their gap is
+    /// expected.
     pub fn is_before_start(&self, shard: u32, first: u64, last: u64) -> bool {
         first <= 1 && last <= self.index_for(shard)
     }

@@ -19,7 +19,8 @@ use crate::peers::Peers;
 const INTERVAL: Duration = Duration::from_secs(1);
 
 impl History {
-    /// Runs until it is dropped. `own` is this node's id. `disk` is given the octets that the history uses.
+    /// Runs the background tasks until dropped. `own` is this node's ID. `disk` receives the
+    /// history's size in bytes and returns the disk's state.
     pub async fn upkeep(
         self: Arc<Self>,
         own: u64,

@@ -14,11 +14,13 @@ use crate::format::row::Row;
 use crate::format::run::Run;
 use crate::format::segment::Segment;
 
-/// Octets of waiting events beyond which appends are dropped. That is over 100,000 events: seconds of a stalled disk at full load.
+/// Buffer size in bytes beyond which appends are dropped. This holds over 100,000 events, or
+/// seconds of a disk stall at full load.
 pub const BUFFER_BYTES_MAX: usize = 32 << 20;
 /// How long appends are collected before they are written, so that the thread wakes seldom.
 const LINGER: Duration = Duration::from_millis(50);
-/// Waiting jobs beyond which those with a reply fail at once. They only pile up while the disk hangs.
+/// Waiting jobs beyond which those with a reply fail at once. They only pile up while the disk
+/// hangs.
 const JOBS_MAX: usize = 256;
 
 /// Work other than appends.
@@ -35,7 +37,7 @@ pub enum Job {
     Stop,
 }
 
-/// What the thread does in one turn.
+/// The work handled in one iteration of the store's thread.
 #[derive(Default)]
 pub struct Batch {
     pub runs: BTreeMap<u32, Vec<Run>>,
@@ -141,7 +143,7 @@ impl Inbox {
         std::mem::take(&mut state.batch)
     }
 
-    /// Says that the batch that was taken is visible.
+    /// Marks the taken batch as visible to queries.
     pub fn finish(&self) {
         self.state().busy = false;
     }

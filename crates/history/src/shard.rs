@@ -1,4 +1,4 @@
-//! What is kept of one shard, and what is missing.
+//! A shard's stored event history and its gaps.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::format::run::Run;
 use crate::format::segment::Segment;
 use crate::format::span::Span;
 
-/// Causes of gaps that a shard remembers. They are only in memory; the log has them too.
+/// Maximum gap causes remembered per shard. They are held only in memory, and are also logged.
 const CAUSES_MAX: usize = 64;
 
 pub fn now_ms() -> u64 {
@@ -20,7 +20,7 @@ pub fn now_ms() -> u64 {
         .map_or(0, |time| time.as_millis() as u64)
 }
 
-/// Queries work on an immutable copy of this.
+/// The event history of one shard. Queries use an immutable copy.
 #[derive(Clone, Default)]
 pub struct Shard {
     pub number: u32,
@@ -114,7 +114,8 @@ impl Shard {
         }
     }
 
-    /// Retires the segments `old` and adds `new`. The caller holds `old`, so no file is deleted under a lock.
+    /// Retires the segments `old` and adds `new`. The caller holds `old`, so no file is deleted
+    /// under a lock.
     pub fn replace(&mut self, old: &[Arc<Segment>], new: impl IntoIterator<Item = Segment>) {
         old.iter().for_each(|segment| segment.retire());
         self.segments
@@ -129,7 +130,7 @@ impl Shard {
         self.causes.truncate(CAUSES_MAX);
     }
 
-    /// What retention has removed.
+    /// Returns the range removed by retention, if any.
     pub fn expired(&self) -> Option<Gap> {
         let Floor { index, until_ms } = self.floor;
         (index > 0).then_some(Gap {

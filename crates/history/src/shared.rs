@@ -18,10 +18,10 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[derive(Default)]
 pub struct Shared {
     pub inbox: Inbox,
-    /// Only the store's thread changes them.
+    /// History of each shard. Modified only by the store's thread.
     pub shards: Mutex<BTreeMap<u32, Arc<Shard>>>,
     pub retention: Mutex<Retention>,
-    /// Retention goes by this time instead of the wall clock.
+    /// If set, retention uses this time instead of the wall clock.
     pub retention_time_ms: Mutex<Option<u64>>,
     pub listeners: Mutex<Vec<Listener>>,
     /// The counters, and in `octets` the size of the journal.
@@ -49,7 +49,8 @@ impl Shared {
         ));
     }
 
-    /// The full hour before which events have expired. Searches and reports skip them even while their segment exists.
+    /// The full hour before which events have expired. Searches and reports skip them even while
+    /// their segment exists.
     pub fn cutoff_ms(&self) -> u64 {
         let kept_ms = u64::from(lock(&self.retention).days) * DAY_MS;
         let time_ms = lock(&self.retention_time_ms).unwrap_or_else(now_ms);

@@ -1,4 +1,4 @@
-//! The public handle.
+//! The public handle to the history store.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -16,17 +16,18 @@ use crate::shared::{Shared, lock};
 use crate::types::{Error, Export, Page, REPORT_ROWS_MAX, Retention, Statistics};
 use crate::writer::Writer;
 
-/// How long a query waits for earlier appends to become visible. After that it answers without them.
+/// How long a query waits for earlier appends to become visible. After that it answers without
+/// them.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a caller waits for an import or a repair. Only a hanging disk takes that long.
 const JOB_TIMEOUT: Duration = Duration::from_secs(30);
-/// Files that one query repairs at most, so that it ends on a disk that damages whatever is written.
+/// Maximum files repaired per query, so that it terminates on a disk that corrupts every write.
 const REPAIRS_MAX: usize = 256;
 
 /// The history of all shards of one node. Dropping the last clone syncs it.
 ///
-/// Methods that return a `Result` use the disk, so async callers run them on a blocking thread. They see all earlier appends.
-/// A shard that the store does not know is an empty one.
+/// Methods that return a `Result` use the disk, so async callers run them on a blocking thread.
+/// They see all earlier appends. A shard that the store does not know is an empty one.
 #[derive(Clone)]
 pub struct Store {
     shared: Arc<Shared>,
@@ -45,8 +46,8 @@ impl Drop for WriterThread {
 }
 
 impl Store {
-    /// Opens or creates the history in `directory` (`<data>/history`). Damage and a full disk do not make it fail.
-    /// Everything is kept until [`Store::set_retention`] is called.
+    /// Opens or creates the history in `directory` (`<data>/history`). Damage and a full disk do
+    /// not make it fail. Everything is kept until [`Store::set_retention`] is called.
     pub fn open(directory: &Path) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
         let writer = Writer::recover(directory, shared.clone())?;
@@ -61,14 +62,15 @@ impl Store {
 
     /// Records the events of these log entries, given in order of id. It never waits for the disk.
     ///
-    /// Pass every entry from index 1 on, including those without events: skipped entries become a gap, and so do those for
-    /// which the buffer has no room. Entries that were passed before are ignored.
+    /// Pass every entry from index 1 on, including those without events: skipped entries become a
+    /// gap, and so do those for which the buffer has no room. Entries that were passed before are
+    /// ignored.
     pub fn append(&self, shard: u32, entries: RangeInclusive<u64>, events: Vec<Event>) {
         self.shared.inbox.append(shard, entries, &events);
     }
 
-    /// Makes all earlier appends durable, with one fsync. Returns false on a timeout or a failed write; a crash may then
-    /// leave a gap.
+    /// Makes all earlier appends durable, with one fsync. Returns false on a timeout or a failed
+    /// write; a crash may then leave a gap.
     pub fn sync(&self, timeout: Duration) -> bool {
         self.submit_and_wait(Job::Sync, timeout).unwrap_or(false)
     }
@@ -86,8 +88,8 @@ impl Store {
         *lock(&self.shared.retention_time_ms) = Some(time_ms);
     }
 
-    /// Says that the log continues after this entry, as it does after a snapshot. What is missing up to there becomes a gap
-    /// without waiting for the next append.
+    /// Records that the log continues after `index`, as it does after a snapshot. Missing entries
+    /// up to there become a gap immediately.
     pub fn skip_to(&self, shard: u32, index: u64) {
         self.shared.inbox.submit(Job::Skip(shard, index));
     }
@@ -97,8 +99,8 @@ impl Store {
         self.shared.inbox.submit(Job::Remove(shard));
     }
 
-    /// Has `listener` called with the shard whenever new events or a new gap can be read. It runs on the store's thread, so
-    /// it must neither block nor own a `Store`.
+    /// Registers `listener` to be called with the shard number whenever new events or a new gap can
+    /// be read. It runs on the store's thread, so it must neither block nor own a `Store`.
     pub fn on_events(&self, listener: impl Fn(u32) + Send + 'static) {
         lock(&self.shared.listeners).push(Box::new(listener));
     }
@@ -113,7 +115,8 @@ impl Store {
         self.shared.shard(shard).last
     }
 
-    /// The entries whose events are missing, oldest first. What retention removed is not among them.
+    /// The entries whose events are missing, oldest first. What retention removed is not among
+    /// them.
     pub fn gaps(&self, shard: u32) -> Vec<RangeInclusive<u64>> {
         self.shared
             .shard(shard)
@@ -123,13 +126,13 @@ impl Store {
             .collect()
     }
 
-    /// Figures for metrics.
+    /// Returns statistics for metrics.
     pub fn statistics(&self) -> Statistics {
         self.shared.statistics()
     }
 
-    /// Up to `limit` events that follow the cursor in its shard. A cursor behind retention gets a gap first.
-    /// A gap's id has the last missing index and the number `u32::MAX`.
+    /// Up to `limit` events that follow the cursor in its shard. A cursor behind retention gets a
+    /// gap first. A gap's id has the last missing index and the number `u32::MAX`.
     pub fn read(&self, after: EventId, filter: &Filter, limit: usize) -> Result<Page, Error> {
         self.query(&[after.shard], |shards| {
             query::read(&shards[0], after, filter, limit)
@@ -150,7 +153,8 @@ impl Store {
         self.query(shards, |shards| query::find(shards, &filter, limit))
     }
 
-    /// An exact report. With `top` and by domain, it may be chosen from more than [`REPORT_ROWS_MAX`] rows.
+    /// An exact report. With `top` and by domain, it may be chosen from more than
+    /// [`REPORT_ROWS_MAX`] rows.
     pub fn report(&self, shards: &[u32], query: &ReportQuery) -> Result<Table, Error> {
         let can_split =
             query.by.contains(&Dimension::Domain) && (1..=REPORT_ROWS_MAX).contains(&query.top);
@@ -169,7 +173,8 @@ impl Store {
         Ok(table)
     }
 
-    /// The report on one part of the recipient domains, for a caller that merges the reports of several nodes.
+    /// The report on one part of the recipient domains, for a caller that merges the reports of
+    /// several nodes.
     pub fn report_part(
         &self,
         shards: &[u32],
@@ -183,13 +188,13 @@ impl Store {
         self.query(shards, |shards| query::report(shards, &query, part))
     }
 
-    /// What this replica has of these entries, about 1 MiB at a time.
+    /// Exports this replica's events for these entries, about 1 MiB at a time.
     pub fn export(&self, shard: u32, entries: RangeInclusive<u64>) -> Result<Export, Error> {
         self.query(&[shard], |shards| query::export(&shards[0], &entries))
     }
 
-    /// Fills gaps with a peer's export, durably, and ignores the rest of it. Returns the number of entries that are no longer
-    /// missing.
+    /// Fills gaps with a peer's export, durably, and ignores the rest of it. Returns the number of
+    /// entries that are no longer missing.
     pub fn import(&self, shard: u32, bytes: &[u8]) -> Result<u64, Error> {
         let import = crate::format::export::decode(shard, bytes).ok_or(Error::InvalidExport)?;
         Ok(self.submit_and_wait(|reply| Job::Import(shard, import, reply), JOB_TIMEOUT)??)
@@ -207,7 +212,8 @@ impl Store {
             .map_err(|_| io::ErrorKind::TimedOut.into())
     }
 
-    /// Runs a query on a snapshot of the shards. If it meets a damaged file, that is repaired and the query starts again.
+    /// Runs a query on a snapshot of the shards. If it meets a damaged file, that is repaired and
+    /// the query starts again.
     fn query<T>(
         &self,
         shards: &[u32],

@@ -4,15 +4,15 @@ use std::io;
 
 use events::{Event, EventId};
 
-/// Rows that a report holds in memory at most, at about 700 octets each.
+/// Maximum rows a report holds in memory, at about 700 bytes each.
 pub const REPORT_ROWS_MAX: usize = 200_000;
 
 /// How much history is kept. The oldest events go when either limit is reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
-    /// Days. 0 turns the history off and deletes it.
+    /// Maximum age in days. 0 disables the history and deletes it.
     pub days: u32,
-    /// Octets on disk, for all shards together.
+    /// Maximum bytes on disk across all shards.
     pub max_bytes: u64,
 }
 
@@ -33,7 +33,7 @@ pub struct Page {
     pub events: Vec<Event>,
     /// The cursor for the next call. It also moves past events that did not match.
     pub next: EventId,
-    /// Nothing follows yet. A page can be empty without being at the end.
+    /// Whether no more events are available yet. A page can be empty without being at the end.
     pub at_end: bool,
 }
 
@@ -46,16 +46,16 @@ pub struct Export {
     pub next_index: Option<u64>,
 }
 
-/// Figures for metrics. Counters start at 0 when the store is opened.
+/// Statistics for metrics. Counters start at 0 when the store is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Statistics {
-    /// Events that are kept.
+    /// Number of stored events.
     pub events: u64,
-    /// Octets on disk.
+    /// Bytes on disk.
     pub disk_bytes: u64,
     /// Time of the oldest event; 0 without events.
     pub oldest_ms: u64,
-    /// Gaps that are open.
+    /// Number of unfilled gaps.
     pub gaps: u64,
     /// Counter of appended events, without replayed ones.
     pub appended: u64,
@@ -69,7 +69,7 @@ pub struct Statistics {
     pub lost_to_damage: u64,
 }
 
-/// Why the store could not answer.
+/// Error from the history store.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The report exceeds [`REPORT_ROWS_MAX`].

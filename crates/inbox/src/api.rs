@@ -23,7 +23,7 @@ use crate::{App, content};
 
 /// Mailpit's default page size.
 const DEFAULT_LIMIT: usize = 50;
-/// The longest `wait`, so that a forgotten request ends.
+/// Maximum `wait`, so that an abandoned request ends.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
 pub(crate) fn routes() -> Router<App> {
@@ -338,7 +338,7 @@ fn canonical_name(name: &str) -> String {
     letters.collect()
 }
 
-/// With `+00:00`, because Python before 3.11 cannot parse `Z`.
+/// Formats a timestamp with `+00:00`, because Python before 3.11 cannot parse `Z`.
 fn timestamp(ms: u64) -> String {
     let time = jiff::Timestamp::from_millisecond(ms as i64).unwrap_or(jiff::Timestamp::MAX);
     format!(

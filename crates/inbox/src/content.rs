@@ -1,4 +1,4 @@
-//! Serves what a sender wrote, so that a browser runs nothing and loads nothing from it.
+//! Serves untrusted message content so that a browser neither runs nor loads anything from it.
 
 use std::collections::HashMap;
 
@@ -9,10 +9,10 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode
 
 use crate::message::{Message, Part};
 
-/// All that the frame permits: a click on a link opens a normal tab. The sandbox also stops
-/// scripts, forms and `<meta http-equiv="refresh">`.
+/// The iframe's sandbox permissions: links may open in a normal tab. The sandbox blocks scripts,
+/// forms and `<meta http-equiv="refresh">`.
 pub(crate) const SANDBOX: &str = "allow-popups allow-popups-to-escape-sandbox";
-/// The policy for downloads and the source.
+/// The Content-Security-Policy for downloads and the raw source.
 const INERT_CSP: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 /// Elements that can open a connection in spite of a Content-Security-Policy (`preconnect`,
 /// `dns-prefetch`, also inside a `srcdoc`), or that change where links lead.
@@ -32,7 +32,7 @@ const PASSIVE_TYPES: [&str; 9] = [
 /// Bytes of images inlined into one page. A small message could name one image a million times.
 const INLINED_BYTES_MAX: usize = 48 * 1024 * 1024;
 
-/// The HTML body, for the frame.
+/// Returns the response with the HTML body, for the iframe.
 pub(crate) fn html(message: &Message, has_remote_images: bool) -> Response {
     let remote = if has_remote_images {
         " http: https:"
@@ -54,12 +54,12 @@ pub(crate) fn html(message: &Message, has_remote_images: bool) -> Response {
     )
 }
 
-/// The message as it arrived.
+/// Returns the response with the raw message.
 pub(crate) fn source(raw: Vec<u8>) -> Response {
     respond("text/plain; charset=utf-8", INERT_CSP, "inline", raw)
 }
 
-/// A part, always as a download.
+/// Returns the response with a MIME part, always as a download.
 pub(crate) fn download(part: Part) -> Response {
     let passive = PASSIVE_TYPES
         .into_iter()

@@ -1,6 +1,7 @@
-//! The development inbox: a bounded store of messages, its pages, and Mailpit's API for tests.
+//! The development inbox: a bounded message store, its web pages, and Mailpit's API for tests.
 //!
-//! It knows nothing of the queue. The program adds what it receives as a next hop.
+//! This crate is independent of the queue. The caller adds the messages that it receives as a next
+//! hop.
 
 mod api;
 mod content;
@@ -24,7 +25,7 @@ pub use tenants::{TenantError, Tenants};
 /// Renders the delivery timeline for the queue id in a message's topmost Received field.
 pub type Timeline = Arc<dyn Fn(String) -> BoxFuture<'static, maud::Markup> + Send + Sync>;
 
-/// What the pages need from the program.
+/// Page settings supplied by the caller.
 pub struct Options {
     /// A command that sends a message, shown while the inbox is empty.
     pub try_command: String,

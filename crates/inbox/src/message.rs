@@ -10,14 +10,14 @@ use mail_parser::decoders::quoted_printable::quoted_printable_decode;
 use mail_parser::{Address, MessageParser, MimeHeaders};
 use serde::{Deserialize, Serialize};
 
-/// Levels of multiparts, each of which scans its content once. Real mail has up to five.
+/// Maximum multipart nesting. Each level scans its content once. Real mail has up to five.
 const DEPTH_MAX: usize = 16;
-/// Parts that are decoded. This bounds the memory for a message of many tiny parts.
+/// Maximum parts decoded. Bounds the memory for a message with many tiny parts.
 const PARTS_MAX: usize = 1000;
 /// Bytes of a part's header that are parsed. The edge limits only the message's own header, and
 /// `mail-parser` needs quadratic time for continued parameters (RFC 2231).
 const PART_HEADER_BYTES_MAX: usize = 16 * 1024;
-/// Addresses that are read from one field. In memory each costs many times its size in the field.
+/// Maximum addresses read per header field. Each takes many times its encoded size in memory.
 const CONTACTS_MAX: usize = 1000;
 
 /// A mailbox in a header field. It serializes as in Mailpit's API.
@@ -28,7 +28,7 @@ pub(crate) struct Contact {
     pub(crate) address: String,
 }
 
-/// The contacts as one would write them in a header field.
+/// Formats the contacts as in a header field.
 pub(crate) fn join(contacts: &[Contact]) -> String {
     let texts = contacts.iter().map(|Contact { name, address }| {
         if name.is_empty() {

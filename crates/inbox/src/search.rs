@@ -4,7 +4,7 @@ use crate::error::Error;
 use crate::message::{Contact, join};
 use crate::summary::Summary;
 
-/// Terms of one search. Each may read the text of every message.
+/// Maximum terms per search. Each term may scan the text of every message.
 const TERMS_MAX: usize = 64;
 
 type Predicate = Box<dyn Fn(&Summary, bool) -> bool + Send + Sync>;
@@ -12,7 +12,7 @@ type Predicate = Box<dyn Fn(&Summary, bool) -> bool + Send + Sync>;
 /// Conditions that must all hold. The default matches every message.
 #[derive(Default)]
 pub(crate) struct Query {
-    /// Each test with the result that it must have.
+    /// Each predicate with its required result.
     terms: Vec<(Predicate, bool)>,
     /// Only messages that arrived after the one with this id match.
     pub(crate) after: Option<String>,

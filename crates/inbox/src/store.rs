@@ -17,7 +17,7 @@ use crate::message::Message;
 use crate::search::Query;
 use crate::summary::{Envelope, Summary};
 
-/// Messages that are kept. A search reads the summaries of all of them.
+/// Maximum stored messages. A search reads all their summaries.
 const MESSAGES_MAX: usize = 2000;
 /// Total size of the messages that are kept, so that a forgotten inbox cannot fill a disk.
 const BYTES_MAX: u64 = 512 * 1024 * 1024;
@@ -170,7 +170,7 @@ impl Inbox {
             })
     }
 
-    /// Unknown ids are ignored.
+    /// Deletes the messages. Unknown ids are ignored.
     pub(crate) async fn delete(&self, ids: Vec<String>) -> io::Result<()> {
         self.blocking(move |store| {
             let _writer = lock(&store.last_id);
@@ -179,7 +179,7 @@ impl Inbox {
         .await
     }
 
-    /// Unknown ids are ignored.
+    /// Marks the messages as read or unread. Unknown ids are ignored.
     pub(crate) async fn set_read(&self, ids: Vec<String>, is_read: bool) -> io::Result<()> {
         self.blocking(move |store| {
             let _writer = lock(&store.last_id);
@@ -221,7 +221,8 @@ impl Store {
 
         let mut line = serde_json::to_vec(&summary)?;
         line.push(b'\n');
-        // One name is enough under the lock, and the next message overwrites what a crash left.
+        // One temporary name suffices under the lock. The next message overwrites any file left by
+        // a crash.
         let temporary = self.dir.join("incoming.tmp");
         let mut file = File::create(&temporary)?;
         file.write_all(&line)?;
@@ -256,7 +257,8 @@ impl Store {
         excess.iter().try_for_each(|id| self.remove(id))
     }
 
-    /// Ids come from requests, so only those in the index may become paths.
+    /// Returns whether `id` is in the index. Ids come from requests, so only indexed ones may be
+    /// used in paths.
     fn contains(&self, id: &str) -> bool {
         lock(&self.index).contains_key(id)
     }

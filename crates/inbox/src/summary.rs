@@ -1,4 +1,4 @@
-//! What the inbox keeps in memory about a message, for lists and searches.
+//! In-memory message metadata for lists and searches.
 
 use std::collections::HashSet;
 
@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::message::{Contact, Contacts, Message, join};
 
-/// Bytes of a message's text that a search sees. They are kept in memory for every message.
+/// Maximum searchable bytes of a message's text. They are kept in memory for every message.
 const SEARCHED_BYTES_MAX: usize = 64 * 1024;
-/// Tags of one message. Every list in the API names the tags of all messages.
+/// Maximum tags per message. Every API listing includes the tags of all messages.
 const TAGS_MAX: usize = 100;
 /// The length of a snippet in Mailpit's API.
 const SNIPPET_CHARS_MAX: usize = 250;
@@ -16,7 +16,7 @@ const SNIPPET_CHARS_MAX: usize = 250;
 /// The addresses of the SMTP transaction, without angle brackets.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Envelope {
-    /// Empty for a bounce.
+    /// The envelope sender. Empty for a bounce.
     pub sender: String,
     /// All accepted recipients.
     pub recipients: Vec<String>,
@@ -41,7 +41,7 @@ pub struct Summary {
     pub(crate) inline_parts: usize,
     pub(crate) tags: Vec<String>,
     pub(crate) snippet: String,
-    /// In lower case, with single spaces between words.
+    /// The searchable text, in lower case with single spaces between words.
     pub(crate) searched: String,
 }
 

@@ -23,7 +23,7 @@ use tower_service::Service;
 
 use crate::{Inbox, Options};
 
-/// The longest name of a Kubernetes namespace.
+/// Maximum length of a tenant name, which is that of a Kubernetes namespace.
 const TENANT_BYTES_MAX: usize = 63;
 
 /// A password file or an inbox cannot be used.
@@ -113,7 +113,7 @@ impl Tenants {
         Ok(found)
     }
 
-    /// The pages of the tenant whose name and password these are.
+    /// Returns the tenant's router if the password is correct.
     async fn log_in(&self, tenant: &str, given: &str) -> Result<Option<Router>, TenantError> {
         let matches =
             |own: String| verify_slices_are_equal(own.as_bytes(), given.as_bytes()).is_ok();

@@ -18,63 +18,65 @@ use std::time::Duration;
 use jiff::Timestamp;
 use resource::{DkimAlgorithm, DkimMode, DkimSpec, KeyPhase};
 
-/// A record that was not there is remembered by resolvers as that for at most so long, as a rule; longer if its time to live
-/// says so.
+/// Minimum wait between seeing a record and signing. Resolvers usually cache a missing record for
+/// no longer than this. A longer TTL extends the wait.
 const HOLD_MIN: Duration = Duration::from_secs(60 * 60);
-/// Resolvers keep an answer for a day at most, whatever it says, seconds.
+/// Cap on TTLs, in seconds. Resolvers cache an answer for at most a day, whatever its TTL.
 const TTL_MAX: u32 = 24 * 60 * 60;
-/// A key is made so long before its hold begins: for the person who publishes it.
+/// Extra lead time when generating a key, so that a person can publish its record.
 const HEAD_START: Duration = Duration::from_secs(60 * 60);
-/// A record may be missing so long before its key ceases to sign: zones are reloaded.
+/// How long a record may be missing before its key stops signing. This tolerates zone reloads.
 const GRACE: Duration = Duration::from_secs(60 * 60);
-/// Mail waits for five days as a rule, and a week longer in others' queues (`outbound.dkim.retireAfterDays`).
+/// Minimum of `outbound.dkim.retireAfterDays`. Mail usually waits up to five days, plus a week in
+/// other servers' queues.
 const RETIRE_AFTER_DAYS_MIN: u32 = 12;
-/// How long the record of a key says that it is not valid any more.
+/// How long a key's record stays published as revoked.
 const REVOKED_RECORD: Duration = Duration::from_secs(30 * 24 * 60 * 60);
-/// The longest pause between two looks at a record that is needed.
+/// Maximum interval between DNS checks of a required record.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// The pause while somebody may be publishing a record just now.
+/// Interval between DNS checks while someone may be publishing the record.
 const FAST_CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// Below this a test's clock does not go: the API's times have whole seconds.
+/// Lower bound for durations scaled by the test clock, because API timestamps have whole seconds.
 const MIN_SCALED_DURATION: Duration = Duration::from_secs(1);
 
-/// What is declared.
+/// The desired DKIM configuration of a domain.
 #[derive(Clone, Debug)]
 pub struct DesiredKeys<'a> {
-    /// `outbound.dkim`; `None`: nothing is to be signed.
+    /// `outbound.dkim`. `None` means that nothing is signed.
     pub dkim: Option<&'a DkimSpec>,
     /// Annotation `postroad.dev/rotate`: a new value starts a rotation.
     pub rotate: Option<&'a str>,
-    /// Annotation `postroad.dev/test-clock-divisor`: every time of this file is divided by it; 1 outside of tests.
+    /// Annotation `postroad.dev/test-clock-divisor`. All durations in this file are divided by it.
+    /// It is 1 outside tests.
     pub divisor: u32,
 }
 
-/// What was seen of a record.
+/// The result of checking a key's DNS record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RecordStatus {
-    /// It is there, at every server that counts.
+    /// Every required name server has the record.
     Present,
-    /// At least one server says that it is not, or has another.
+    /// At least one server has no record or a different one.
     Absent,
-    /// Somebody who counts gave no answer.
+    /// A required name server did not respond.
     Unknown,
 }
 
-/// Where a key is in its life, and since when.
+/// A key's lifecycle phase and the times of its transitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyState {
-    /// Where.
+    /// The current phase.
     pub phase: KeyPhase,
-    /// Its record was seen first, without being gone since.
+    /// The time since which the key's record has been seen continuously.
     pub published: Option<Timestamp>,
-    /// It began to sign.
+    /// When the key started signing.
     pub active: Option<Timestamp>,
-    /// It ceased to sign for good.
+    /// When the key permanently stopped signing.
     pub retiring: Option<Timestamp>,
 }
 
 impl KeyState {
-    /// Of a key that was just made.
+    /// The state of a newly generated key.
     pub const NEW: KeyState = KeyState {
         phase: KeyPhase::Pending,
         published: None,
@@ -83,45 +85,45 @@ impl KeyState {
     };
 }
 
-/// A key as it was seen.
+/// The observed state of a DKIM key.
 #[derive(Clone, Debug)]
 pub struct Key {
-    /// How it signs.
+    /// The signing algorithm.
     pub algorithm: DkimAlgorithm,
-    /// Its selector.
+    /// The DKIM selector.
     pub selector: String,
-    /// It came with `mode: Imported`.
+    /// Whether the key came from `mode: Imported`.
     pub imported: bool,
-    /// When it was made known.
+    /// When the key was registered.
     pub created: Timestamp,
-    /// The value of `postroad.dev/rotate` that it was made under.
+    /// The value of `postroad.dev/rotate` when the key was generated.
     pub rotation: Option<String>,
     /// `spec.revoked`.
     pub revoked: bool,
-    /// Its private key is there.
+    /// Whether the private key is available.
     pub readable: bool,
-    /// Its record.
+    /// The result of the latest DNS check.
     pub record: RecordStatus,
-    /// Since when the record is not there; while somebody gave no answer it stays.
+    /// When the record went missing. Unanswered checks do not reset this.
     pub absent_since: Option<Timestamp>,
-    /// Time to live of its record, seconds, as last seen.
+    /// The record's last observed TTL, in seconds.
     pub ttl: u32,
-    /// All delivery nodes have it.
+    /// Whether all delivery nodes have the key.
     pub acknowledged: bool,
-    /// Where it is.
+    /// The key's lifecycle state.
     pub state: KeyState,
 }
 
-/// What becomes of a key.
+/// The outcome of one lifecycle step for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyOutcome {
-    /// It is, or stays, there.
+    /// The key moves to, or stays in, this state.
     State(KeyState),
-    /// Its object goes, and with it its record.
+    /// The key's object is deleted, along with its record.
     Gone,
 }
 
-/// Where each key is now, in their order.
+/// Returns the next state of each key, in the order of `keys`.
 pub fn step(desired: &DesiredKeys<'_>, keys: &[Key], now: Timestamp) -> Vec<KeyOutcome> {
     keys.iter()
         .map(|key| one(desired, keys, key, now))
@@ -140,7 +142,8 @@ fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Ke
     if key.revoked {
         let over = since(state.retiring) >= scale_duration(REVOKED_RECORD, desired);
         return match state.phase {
-            // Whoever still names it would bring it back as a good one.
+            // Keep an imported key while the spec lists it. Otherwise it would be imported again as
+            // valid.
             Revoked if over && !(key.imported && listed) => KeyOutcome::Gone,
             Revoked => to(Revoked),
             _ => KeyOutcome::State(KeyState {
@@ -151,7 +154,7 @@ fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Ke
         };
     }
     match state.phase {
-        // Nobody ever saw a signature of it.
+        // The key never signed anything, so it can be deleted.
         Pending if !wanted || has_successor(keys, key, &[Pending, Published, Active]) => {
             KeyOutcome::Gone
         }
@@ -204,7 +207,7 @@ fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Ke
             true => Active,
             false => Failed,
         }),
-        // Its record may have been changed or taken away since.
+        // Start over, because the record may have been changed or removed since.
         Retiring | Retired if key.imported && wanted && key.readable => {
             KeyOutcome::State(KeyState::NEW)
         }
@@ -220,17 +223,17 @@ fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Ke
                 false => to(Retired),
             }
         }
-        // `revoked` was taken back, which the API server refuses.
+        // `revoked` was unset, which the API server does not allow.
         Revoked => to(Revoked),
     }
 }
 
-/// The domain still asks for keys like this one.
+/// Returns whether the domain's spec still asks for this key.
 fn wanted(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key) -> bool {
     let Some(dkim) = desired.dkim else {
         return false;
     };
-    // Who changes from one mode to the other goes on signing with what there is until the new keys do.
+    // After a mode change, the existing keys keep signing until the new ones do.
     let other_mode_signs = || {
         keys.iter()
             .any(|one| one.imported != key.imported && one.state.phase == KeyPhase::Active)
@@ -249,8 +252,8 @@ fn newer(key: &Key, than: &Key) -> bool {
     (key.created, &key.selector) > (than.created, &than.selector)
 }
 
-/// A newer made key of its algorithm is in one of these phases. Keys of a person's own do not follow one another: all that
-/// are named sign.
+/// Returns whether a newer generated key of the same algorithm is in one of `phases`. Imported keys
+/// have no successors: all listed ones sign.
 fn has_successor(keys: &[Key], key: &Key, phases: &[KeyPhase]) -> bool {
     let follows = |one: &&Key| {
         !one.imported && one.algorithm == key.algorithm && newer(one, key) && !one.revoked
@@ -259,7 +262,7 @@ fn has_successor(keys: &[Key], key: &Key, phases: &[KeyPhase]) -> bool {
     !key.imported && followers.any(|one| phases.contains(&one.state.phase))
 }
 
-/// A key of the algorithm cannot sign any more, and none else does.
+/// Returns whether a key of this algorithm has failed or was revoked, and no other is signing.
 fn needs_urgent_replacement(keys: &[Key], algorithm: DkimAlgorithm) -> bool {
     let mut of_kind = keys.iter().filter(|key| key.algorithm == algorithm);
     let fallen = |key: &Key| matches!(key.state.phase, KeyPhase::Failed | KeyPhase::Revoked);
@@ -267,16 +270,17 @@ fn needs_urgent_replacement(keys: &[Key], algorithm: DkimAlgorithm) -> bool {
     of_kind.clone().any(fallen) && !of_kind.any(signs)
 }
 
-/// How long the record of a key that signed must stay, as declared or as short as may be declared.
+/// Returns how long a key's record must stay after it stops signing: the configured time, but at
+/// least the minimum.
 fn retire_after(desired: &DesiredKeys<'_>) -> Duration {
     let days = desired.dkim.map_or(0, |dkim| dkim.retire_after_days);
     from_days(days.max(RETIRE_AFTER_DAYS_MIN))
 }
 
-/// From the first sight of a record to the first signature.
+/// Returns the delay between first seeing a key's record and signing with the key.
 fn hold(key: &Key, desired: &DesiredKeys<'_>) -> Duration {
     match key.imported {
-        // Its record was there before us, or nobody would have such a key.
+        // An imported key's record is assumed to be published already.
         true => Duration::ZERO,
         false => scale_duration(hold_for_ttl(key.ttl), desired),
     }
@@ -286,7 +290,7 @@ fn hold_for_ttl(ttl: u32) -> Duration {
     HOLD_MIN.max(Duration::from_secs(2 * u64::from(ttl.min(TTL_MAX))))
 }
 
-/// Algorithms of which a key is to be made now.
+/// Returns the algorithms that need a new key now.
 pub fn algorithms_to_generate(
     desired: &DesiredKeys<'_>,
     keys: &[Key],
@@ -316,7 +320,7 @@ pub fn algorithms_to_generate(
     missing
 }
 
-/// When a successor of the key is made; `None`: never by itself.
+/// Returns when to generate the key's successor, or `None` if it is not rotated automatically.
 pub fn due(desired: &DesiredKeys<'_>, key: &Key) -> Option<Timestamp> {
     let dkim = desired.dkim.filter(|dkim| dkim.rotate_after_days > 0)?;
     let active = key.state.active.filter(|_| !key.imported)?;
@@ -325,14 +329,15 @@ pub fn due(desired: &DesiredKeys<'_>, key: &Key) -> Option<Timestamp> {
     active.checked_add(scale_duration(life, desired)).ok()
 }
 
-/// It signs, or will. One that failed may come back, but whoever took its record away may have meant it: it gets a successor,
-/// which waits for its record and holds up nobody.
+/// Returns whether the key signs or will sign. A failed key may recover, but its record may have
+/// been removed on purpose. So it gets a successor, which waits for its own record and blocks
+/// nothing.
 fn is_live(key: &Key) -> bool {
     use KeyPhase::{Active, Pending, Published};
     !key.revoked && matches!(key.state.phase, Pending | Published | Active)
 }
 
-/// How old a look at the key's record may be.
+/// Returns the interval between DNS checks of the key's record.
 pub fn check_interval(desired: &DesiredKeys<'_>, key: &Key, now: Timestamp) -> Duration {
     let pause = match key.state.phase {
         KeyPhase::Pending if age(key.created, now) < HOLD_MIN => FAST_CHECK_INTERVAL,
@@ -345,7 +350,7 @@ pub fn check_interval(desired: &DesiredKeys<'_>, key: &Key, now: Timestamp) -> D
     scale_duration(pause, desired)
 }
 
-/// A time of this file as the wish's clock has it.
+/// Scales a duration by the test clock divisor.
 fn scale_duration(time: Duration, desired: &DesiredKeys<'_>) -> Duration {
     (time / desired.divisor.max(1)).max(MIN_SCALED_DURATION)
 }

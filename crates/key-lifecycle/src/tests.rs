@@ -1,4 +1,4 @@
-//! The table of phases row by row, then the whole life of a domain's keys under chance.
+//! Tests each phase transition, then a domain's whole key lifecycle with random faults.
 
 use proptest::prelude::*;
 use resource::{DkimMode, ImportedKey};
@@ -46,7 +46,7 @@ fn phase(next: KeyOutcome) -> Option<KeyPhase> {
     }
 }
 
-/// Where a key alone is at a time.
+/// Returns the next phase of a domain's only key at time `now`.
 fn next_phase(key: &Key, now: i64) -> Option<KeyPhase> {
     let dkim = DkimSpec::default();
     phase(step(&wish(&dkim), std::slice::from_ref(key), at(now))[0])
@@ -306,7 +306,8 @@ fn mode_change_keeps_signing_until_new_keys_are_active() {
     );
 }
 
-/// It was withdrawn for a day, or for a year, and nothing led back: mail stayed unsigned while its key was named.
+/// An imported key must sign again when it is listed again, whether it was withdrawn for a day or a
+/// year.
 #[test]
 fn withdrawn_imported_key_signs_again_when_relisted() {
     let dkim = DkimSpec {
@@ -370,16 +371,16 @@ fn withdrawn_imported_key_signs_again_when_relisted() {
     }
 }
 
-/// A day in the life of a domain whose owner publishes what is shown, late or early.
+/// Random parameters for simulating a domain whose owner publishes records after some delay.
 #[derive(Clone, Debug)]
 struct Scenario {
-    /// Seconds between two looks.
+    /// Seconds between two DNS checks.
     pause: i64,
-    /// Records are published so many seconds after a key was made.
+    /// Seconds between generating a key and publishing its record.
     delay: i64,
-    /// Per cent of looks that get no answer.
+    /// Percentage of checks that get no response.
     silent: u32,
-    /// Per cent of looks at which not all nodes have acknowledged.
+    /// Percentage of checks at which some nodes have not acknowledged the key.
     slow: u32,
 }
 

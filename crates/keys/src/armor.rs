@@ -1,20 +1,22 @@
-//! The blocks of a PEM text (RFC 7468), also where line breaks are gone, stand as `\n`, or were turned into spaces.
+//! Lenient PEM parser (RFC 7468). Accepts line breaks that were removed, escaped as `\n`, or
+//! replaced by spaces.
 
 use std::ops::Range;
 
 use crate::{base64, text};
 
-/// One block.
+/// A PEM block.
 pub(crate) struct Block {
-    /// As `PRIVATE KEY`, in upper case.
+    /// Upper-case label, such as `PRIVATE KEY`.
     pub label: String,
-    /// Its headers say that it is encrypted (as OpenSSL wrote keys before PKCS#8).
+    /// Whether the block's headers mark it as encrypted (OpenSSL's format before PKCS#8).
     pub encrypted: bool,
-    /// `None`: its text is damaged.
+    /// Decoded content, or `None` if the base64 is invalid.
     pub bytes: Option<Vec<u8>>,
 }
 
-/// All blocks of a file's text, in their order. A text without any may be base64 of one that has some.
+/// Returns the PEM blocks of `text` in order. If there are none, looks for base64-encoded PEM
+/// instead.
 pub(crate) fn blocks(text: &str) -> Vec<Block> {
     let found = parse_blocks(text);
     match found.is_empty() {
@@ -26,7 +28,7 @@ pub(crate) fn blocks(text: &str) -> Vec<Block> {
     }
 }
 
-/// Where blocks lie in a text.
+/// Returns the byte range of each PEM block in `text`.
 pub(crate) fn block_ranges(text: &str) -> Vec<Range<usize>> {
     find_blocks(&text.to_ascii_uppercase())
         .map(|found| found.begin.start..found.after)
@@ -42,11 +44,11 @@ fn parse_blocks(text: &str) -> Vec<Block> {
             bytes: decode_body(body),
         }
     };
-    // Changes no octet's place: only ASCII is changed.
+    // ASCII upper-casing preserves byte offsets.
     find_blocks(&text.to_ascii_uppercase()).map(block).collect()
 }
 
-/// Where the parts of a block lie.
+/// Byte offsets of the parts of a PEM block.
 struct BlockSpan<'a> {
     begin: Marker<'a>,
     body_end: usize,
@@ -59,7 +61,7 @@ fn find_blocks(upper: &str) -> impl Iterator<Item = BlockSpan<'_>> {
         let begin = marker(upper, at, "BEGIN ")?;
         let next = marker(upper, begin.end, "BEGIN ");
         let (next, limit) = next.map_or((upper.len(), upper.len()), |next| (next.start, next.word));
-        // A last line that is missing is no harm where the content is whole: its own length says so.
+        // Tolerate a missing END line: the DER length reveals truncated content.
         let end = marker(&upper[..limit], begin.end, "END ");
         let (body_end, after) = end.map_or((next, next), |end| (end.start, end.end));
         at = after;
@@ -71,7 +73,7 @@ fn find_blocks(upper: &str) -> impl Iterator<Item = BlockSpan<'_>> {
     })
 }
 
-/// A line as `-----BEGIN PRIVATE KEY-----`, and where it lies in its text.
+/// A boundary line such as `-----BEGIN PRIVATE KEY-----`, with its byte offsets.
 struct Marker<'a> {
     start: usize,
     word: usize,
@@ -79,7 +81,8 @@ struct Marker<'a> {
     end: usize,
 }
 
-/// The first such line from a place on. Editors turn hyphens into dashes and change their number.
+/// Finds the first boundary line at or after `from`. Accepts any number and kind of dashes, because
+/// editors rewrite hyphens.
 fn marker<'a>(upper: &'a str, from: usize, word: &str) -> Option<Marker<'a>> {
     let is_dash = |c: char| matches!(c, '-' | '\u{2010}'..='\u{2015}' | '\u{2212}');
     let is_label = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == ' ';
@@ -93,7 +96,7 @@ fn marker<'a>(upper: &'a str, from: usize, word: &str) -> Option<Marker<'a>> {
         let (label, after) = label.split_at(label.find(|c| !is_label(c))?);
         let is_line = !label.trim().is_empty() && after.starts_with(is_dash);
         is_line.then(|| Marker {
-            // Without line breaks the dashes of two lines are one run.
+            // Without line breaks, the dashes of two boundary lines form one run.
             start: before.max(from),
             word: at,
             label: label.trim(),
@@ -102,15 +105,15 @@ fn marker<'a>(upper: &'a str, from: usize, word: &str) -> Option<Marker<'a>> {
     })
 }
 
-/// The octets of a block's text. Headers are lines with a colon.
+/// Decodes the body of a block, skipping header lines (lines with a colon).
 fn decode_body(body: &str) -> Option<Vec<u8>> {
     let text = unescaped(body);
     let lines = text.split('\n').filter(|line| !line.contains(':'));
     base64::decode(&lines.collect::<String>())
 }
 
-/// Without what shells, JSON and word processors put in: `\n` for a line break, `\/` for a slash, `\u003d` for a character, quotes, and
-/// white space of every kind.
+/// Undoes the escapes of shells and JSON (`\n`, `\/`, `\u003d`), and drops quotes and non-ASCII
+/// characters such as no-break spaces.
 fn unescaped(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text.chars();
@@ -121,7 +124,7 @@ fn unescaped(text: &str) -> String {
             }
             continue;
         }
-        // Escaped more than once, there are more of them.
+        // Text that was escaped repeatedly has several backslashes.
         let mut tail = rest.as_str().trim_start_matches('\\');
         if let Some(after) = tail.strip_prefix(['n', 'r', 't']) {
             out.push('\n');

@@ -1,16 +1,18 @@
-//! Base64 (RFC 4648 section 4) as it stands in files and DNS records: with white space anywhere, with or without padding.
+//! Lenient base64 (RFC 4648 section 4) for files and DNS records: whitespace is ignored and padding
+//! is optional.
 
 use ::base64::Engine;
 use ::base64::alphabet;
 use ::base64::engine::general_purpose::{GeneralPurpose, NO_PAD_INDIFFERENT, STANDARD};
 
-/// What is left over in the last character is nobody's business.
+/// Ignores unused trailing bits in the last character.
 const LENIENT: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     NO_PAD_INDIFFERENT.with_decode_allow_trailing_bits(true),
 );
 
-/// The octets of a text; `None`: it is no base64. A text that is cut short gives the octets that are whole.
+/// Decodes `text`, or returns `None` if it is invalid base64. Truncated input yields its complete
+/// bytes.
 pub fn decode(text: &str) -> Option<Vec<u8>> {
     let mut text: Vec<u8> = text
         .bytes()
@@ -19,19 +21,19 @@ pub fn decode(text: &str) -> Option<Vec<u8>> {
     while text.last() == Some(&b'=') {
         text.pop();
     }
-    // One character alone has no octet.
+    // A single trailing character does not encode a full byte.
     if text.len() % 4 == 1 && text.last().copied().is_some_and(is_digit) {
         text.pop();
     }
     LENIENT.decode(text).ok()
 }
 
-/// The text of octets, on one line.
+/// Encodes bytes as base64 on one line.
 pub fn encode(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-/// An octet is one of the alphabet's 64.
+/// Returns whether the byte is in the base64 alphabet.
 pub(crate) fn is_digit(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/')
 }

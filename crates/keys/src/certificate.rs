@@ -1,4 +1,4 @@
-//! Certificates, and the order of a chain.
+//! X.509 certificate parsing and chain ordering.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -8,31 +8,33 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Name, X509
 use crate::KeyError;
 use crate::private::{Content, contents};
 
-/// A certificate, and what is asked of it outside of a handshake.
+/// An X.509 certificate with the fields that are needed outside a TLS handshake.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// The certificate itself.
+    /// The DER encoding.
     pub der: Vec<u8>,
-    /// DNS names in lower case and IP addresses that it is for. One without a list of them has its common name here.
+    /// Subject alternative names: lower-case DNS names and IP addresses. Falls back to the common
+    /// name if the extension is absent.
     pub names: Vec<String>,
-    /// Whose it is, for people.
+    /// Human-readable subject name.
     pub subject: String,
-    /// Who made it, for people.
+    /// Human-readable issuer name.
     pub issuer: String,
-    /// When it begins, seconds since the Unix epoch.
+    /// Start of validity, in seconds since the Unix epoch.
     pub not_before: i64,
-    /// When it ends, seconds since the Unix epoch.
+    /// End of validity, in seconds since the Unix epoch.
     pub not_after: i64,
-    /// It may make others. One of version 1 cannot say so, and all of that time are taken for such.
+    /// Whether the certificate may issue others. Version 1 certificates have no such flag and are
+    /// treated as CAs.
     pub is_ca: bool,
-    /// Its public key, a SubjectPublicKeyInfo in DER.
+    /// The public key, as a DER SubjectPublicKeyInfo.
     pub public_key: Vec<u8>,
-    /// The subject's and the issuer's name in DER, by which a chain is found.
+    /// DER subject and issuer names, used to build a chain.
     subject_and_issuer: [Vec<u8>; 2],
 }
 
 impl Certificate {
-    /// `None`: it cannot be read.
+    /// Parses a DER certificate. Returns `None` if it is malformed.
     pub fn from_der(der: &[u8]) -> Option<Certificate> {
         let (_, found) = X509Certificate::from_der(der).ok()?;
         let alternative = found.subject_alternative_name().ok()?;
@@ -66,17 +68,17 @@ impl Certificate {
         })
     }
 
-    /// It names itself as its maker: a root, or one that somebody made alone.
+    /// Returns whether the subject and issuer names are equal.
     pub fn is_self_signed(&self) -> bool {
         self.subject_and_issuer[0] == self.subject_and_issuer[1]
     }
 
-    /// `other` names this one as its maker.
+    /// Returns whether this certificate's subject is the issuer name of `other`.
     pub fn is_issuer_of(&self, other: &Certificate) -> bool {
         self.subject_and_issuer[0] == other.subject_and_issuer[1]
     }
 
-    /// The name of its maker in DER.
+    /// Returns the DER issuer name.
     pub fn issuer_der(&self) -> &[u8] {
         &self.subject_and_issuer[1]
     }
@@ -88,7 +90,7 @@ impl fmt::Debug for Certificate {
     }
 }
 
-/// A stranger's text, for logs and terminals.
+/// Replaces control characters in untrusted text, for logs and terminals.
 fn printable(text: &str) -> String {
     text.replace(char::is_control, "\u{fffd}")
 }
@@ -105,10 +107,10 @@ fn name(name: &GeneralName<'_>) -> Option<String> {
     }
 }
 
-/// All certificates of a file's octets, in their order. Keys beside them are passed over.
+/// Parses all certificates in a file's contents, in order. Keys are ignored.
 ///
 /// # Errors
-/// What the file holds instead, or that one of them is damaged.
+/// Fails if the file has no certificate or a damaged one.
 pub fn certificates(bytes: &[u8]) -> Result<Vec<Certificate>, KeyError> {
     let mut found = Vec::new();
     let mut other = None;
@@ -131,8 +133,8 @@ pub fn certificates(bytes: &[u8]) -> Result<Vec<Certificate>, KeyError> {
     }
 }
 
-/// The chain of the certificate that has this public key, each followed by its maker's, as TLS wants it.
-/// Those that are not of it come behind; `None`: no certificate has the key.
+/// Orders a chain for TLS: the certificate with `public_key` first, then each issuer, then
+/// unrelated certificates. Returns `None` if no certificate has the key.
 pub fn order_chain(public_key: &[u8], mut all: Vec<Certificate>) -> Option<Vec<Certificate>> {
     let own = all.iter().position(|one| one.public_key == public_key)?;
     let mut chain = vec![all.remove(own)];

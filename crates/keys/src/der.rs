@@ -1,4 +1,5 @@
-//! DER (X.690), as far as it takes to tell what a block is. Labels are not asked: tools write wrong ones.
+//! Minimal DER (X.690) parser that identifies a PEM block by its structure, because tools write
+//! wrong labels.
 
 /// `SEQUENCE`
 pub(crate) const SEQUENCE: u8 = 0x30;
@@ -13,25 +14,25 @@ pub(crate) const OID: u8 = 0x06;
 /// `[0]`, constructed.
 pub(crate) const CONTEXT_0: u8 = 0xa0;
 
-/// One element.
+/// A DER element (tag, length, value).
 #[derive(Clone, Copy)]
 pub(crate) struct Element<'a> {
     pub tag: u8,
     pub content: &'a [u8],
-    /// With its tag and length.
+    /// The full encoding, including tag and length.
     pub encoded: &'a [u8],
 }
 
-/// Why there is no element.
+/// Error from parsing a DER element.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DerError {
-    /// There are fewer octets than it says.
+    /// The input is shorter than the declared length.
     Whole,
-    /// It is no DER.
+    /// The input is not valid DER.
     Invalid,
 }
 
-/// The first element, and what is behind it.
+/// Parses the first element and returns it with the remaining input.
 pub(crate) fn parse_first(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), DerError> {
     let [tag, length, rest @ ..] = bytes else {
         return Err(if bytes.is_empty() {
@@ -42,7 +43,7 @@ pub(crate) fn parse_first(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), DerError
     };
     let (length, rest) = match usize::from(*length) {
         short @ 0..=0x7f => (short, rest),
-        // Nothing here has a length of more than four octets.
+        // No supported structure needs more than four length bytes.
         long @ 0x81..=0x84 => {
             let (length, rest) = rest.split_at_checked(long - 0x80).ok_or(DerError::Whole)?;
             let add = |sum: usize, byte: &u8| sum << 8 | usize::from(*byte);
@@ -63,7 +64,7 @@ pub(crate) fn parse_first(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), DerError
     ))
 }
 
-/// The elements of a sequence's content; those behind a damaged one are left out.
+/// Parses the elements of a sequence, stopping at the first malformed one.
 pub(crate) fn parse_all(mut content: &[u8]) -> Vec<Element<'_>> {
     let mut found = Vec::new();
     while let Ok((element, rest)) = parse_first(content) {
@@ -73,7 +74,7 @@ pub(crate) fn parse_all(mut content: &[u8]) -> Vec<Element<'_>> {
     found
 }
 
-/// An element of its parts.
+/// Encodes an element whose content is the concatenation of `parts`.
 pub(crate) fn element(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     let mut out = vec![tag];

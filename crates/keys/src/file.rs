@@ -1,4 +1,4 @@
-//! Keys and certificates out of files.
+//! Reads keys and certificates from files.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -7,58 +7,58 @@ use std::path::{Path, PathBuf};
 use crate::hide::redacted_path as shown;
 use crate::{Certificate, KeyError, PrivateKey, certificates, private_key, text};
 
-/// Octets of a file at most: all CAs that browsers know have 250 KiB, and an RSA key of 8192 bits has 6.
+/// Maximum file size in bytes. A browser CA bundle is 250 KiB, and an 8192-bit RSA key is 6 KiB.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// A file that cannot be used. The text names the file, the cause, and what to do.
+/// Error from reading a key or certificate file. The message gives the path, the cause and the fix.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// The system does not let us.
+    /// The file could not be read.
     #[error("cannot read {}: {source}", shown(.path))]
     Read {
-        /// Which file.
+        /// Path of the file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// It holds something else.
+    /// The file's contents are unusable.
     #[error("{} {fault}", shown(.path))]
     Content {
-        /// Which file.
+        /// Path of the file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The problem with the contents.
         fault: KeyError,
     },
 }
 
-/// The first private key of a file.
+/// Reads the first private key in a file.
 ///
 /// # Errors
-/// It cannot be read, or holds something else.
+/// Fails if the file is unreadable or has no usable private key.
 pub fn read_private_key(path: &Path) -> Result<PrivateKey, FileError> {
     private_key(&read_limited(path)?).map_err(|fault| content_error(path, fault))
 }
 
-/// All certificates of a file, at least one.
+/// Reads all certificates in a file.
 ///
 /// # Errors
-/// It cannot be read, or holds something else.
+/// Fails if the file is unreadable or has no usable certificate.
 pub fn read_certificates(path: &Path) -> Result<Vec<Certificate>, FileError> {
     certificates(&read_limited(path)?).map_err(|fault| content_error(path, fault))
 }
 
-/// The text of a file that holds keys or certificates, to be written elsewhere.
+/// Reads a key or certificate file as text, without parsing it.
 ///
 /// # Errors
-/// It cannot be read, or is longer than any such file.
+/// Fails if the file is unreadable or too large.
 pub fn read_text(path: &Path) -> Result<String, FileError> {
     read_limited(path).map(|bytes| text::decode(&bytes))
 }
 
-/// The octets of a file that holds keys or certificates; also of one that is a pipe.
+/// Reads a key or certificate file, which may be a pipe, up to the size limit.
 ///
 /// # Errors
-/// It cannot be read, or is longer than any such file.
+/// Fails if the file is unreadable or too large.
 pub fn read_limited(path: &Path) -> Result<Vec<u8>, FileError> {
     let mut bytes = Vec::new();
     File::open(path)

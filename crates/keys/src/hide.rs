@@ -1,5 +1,5 @@
-//! Keys in texts that were written elsewhere: an error of a parser that quotes what it read, a setting that was given the key instead of
-//! its file.
+//! Redacts keys from text, such as a parser error that quotes its input, or a path setting that was
+//! given the key itself.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -7,20 +7,21 @@ use std::path::Path;
 
 use crate::{armor, base64};
 
-/// Base64 characters in a row that may be a part of a key: an Ed25519 key has 64, and names and digests are shorter or of one letter case.
+/// Minimum length of a base64 run that may be part of a key. An Ed25519 key has 64 characters;
+/// names and digests are shorter or use one letter case.
 const RUN_MIN: usize = 40;
-/// Changes between small letters, capitals and digits among as many characters, at least. In a key, where chance wrote them, 23 are
-/// usual; in names of files, which words make up, fewer than 10.
+/// Minimum transitions between lower case, upper case and digits within `RUN_MIN` characters.
+/// Random keys typically have 23; file names have fewer than 10.
 const CHANGES_MIN: usize = 13;
-/// Of a sealing key in hexadecimal.
+/// Length of a sealing key in hexadecimal.
 const SEALING_KEY_DIGITS: usize = 64;
-/// What stands in the place of a key.
+/// Placeholder for a redacted key.
 const REDACTED: &str = "(hidden: this may be a key)";
 
-/// A path as an error shows it. A setting that wants one was given the key itself: that is no path to be printed.
+/// Formats a path for an error message, redacting any key that was passed in place of the path.
 pub fn redacted_path(path: &Path) -> String {
     let text = path.display().to_string();
-    // A sealing key in hexadecimal looks like a digest elsewhere.
+    // A hexadecimal sealing key looks like a digest, so the general redaction misses it.
     let is_key = |name: &str| {
         name.len() == SEALING_KEY_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit())
     };
@@ -30,7 +31,7 @@ pub fn redacted_path(path: &Path) -> String {
     redact_keys(&names.collect::<Vec<_>>().join("/")).into_owned()
 }
 
-/// The text without what may be a private key: PEM blocks, and long runs of base64.
+/// Redacts possible private keys from `text`: PEM blocks and long base64 runs.
 pub fn redact_keys(text: &str) -> Cow<'_, str> {
     let mut places = armor::block_ranges(text);
     places.extend(key_like_ranges(text));
@@ -49,7 +50,7 @@ pub fn redact_keys(text: &str) -> Cow<'_, str> {
     }
 }
 
-/// Long runs of base64.
+/// Returns the ranges of base64 runs that look like keys.
 fn key_like_ranges(text: &str) -> Vec<Range<usize>> {
     let is_base64 = |c: char| u8::try_from(c).is_ok_and(base64::is_digit);
     let mut at = 0;
@@ -65,7 +66,8 @@ fn key_like_ranges(text: &str) -> Vec<Range<usize>> {
     parts.filter_map(key_of).collect()
 }
 
-/// The last line of a key may be too short to be known by itself: it stands alone on the line behind the one that ends at `end`.
+/// Extends `end` over the next line if that line is only base64. A key's last line may be too short
+/// to detect by itself.
 fn with_last_line(text: &str, end: usize) -> usize {
     const BREAKS: [&str; 3] = ["\r\n", "\n", "\\n"];
     let rest = &text[end..];
@@ -86,7 +88,8 @@ fn with_last_line(text: &str, end: usize) -> usize {
     }
 }
 
-/// Where a key lies in a run, which may be a path with a key among its names. Whole names are hidden: a slash may also be the key's own.
+/// Locates a key in a base64 run, which may be a path. The range covers whole path components,
+/// because a slash may belong to the key.
 fn find_key_in_run(run: &str) -> Option<Range<usize>> {
     let mut keys =
         (run.as_bytes().windows(RUN_MIN).enumerate()).filter(|(_, part)| looks_random(part));
@@ -100,7 +103,7 @@ fn find_key_in_run(run: &str) -> Option<Range<usize>> {
     Some(start..end)
 }
 
-/// Chance wrote these characters, and no person.
+/// Returns whether the characters look randomly generated.
 fn looks_random(part: &[u8]) -> bool {
     let kind = |byte: &u8| match byte {
         b'a'..=b'z' => Some(0),
@@ -139,7 +142,7 @@ mod tests {
                 "-----BEGIN PRIVATE KEY-----\nMC4C".to_owned(),
                 REDACTED.to_owned(),
             ),
-            // Lines without a frame, the last one short.
+            // PEM lines without boundary lines; the last one is short.
             (
                 format!("`{key}\n  Ab3dE5gH==` is no name, and\\nthis stays"),
                 format!("`{REDACTED}` is no name, and\\nthis stays"),
@@ -148,7 +151,7 @@ mod tests {
                 format!("{key}\nis no name"),
                 format!("{REDACTED}\nis no name"),
             ),
-            // The name of a directory, however long the path is.
+            // A key as a directory name in a long path.
             (
                 format!("/srv/a/b/c/d/e/f/g/h/mail/relay/conf/secrets/{key}/private.key is empty"),
                 format!("/srv/a/b/c/d/e/f/g/h/mail/relay/{REDACTED}.key is empty"),

@@ -1,4 +1,4 @@
-//! Private keys.
+//! Private key parsing.
 
 use std::fmt;
 
@@ -16,20 +16,20 @@ const NULL: &[u8] = &[0x05, 0x00];
 /// `INTEGER 0`
 const ZERO: &[u8] = &[INTEGER, 1, 0];
 
-/// What a private key can do.
+/// The algorithm of a private key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyAlgorithm {
-    /// RSA with so many bits.
+    /// RSA, with the modulus size in bits.
     Rsa(usize),
     /// Ed25519.
     Ed25519,
-    /// A curve of X9.62, as P-256.
+    /// An X9.62 curve, such as P-256.
     Ec,
-    /// Something else, as DSA, X25519 or RSA for PSS only.
+    /// Another algorithm, such as DSA, X25519 or RSA-PSS.
     Other,
 }
 
-/// A private key. It is not printed.
+/// A private key. `Debug` output omits the key material.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PrivateKey {
     kind: KeyAlgorithm,
@@ -37,25 +37,25 @@ pub struct PrivateKey {
 }
 
 impl PrivateKey {
-    /// Its algorithm.
+    /// Returns the key's algorithm.
     pub fn kind(&self) -> KeyAlgorithm {
         self.kind
     }
 
-    /// Its DER in PKCS#8, whatever it was read as.
+    /// Returns the key as PKCS#8 DER, regardless of the input format.
     pub fn pkcs8(&self) -> &[u8] {
         &self.pkcs8
     }
 
-    /// PKCS#8 in PEM, as every program reads it.
+    /// Returns the key as PKCS#8 PEM.
     pub fn pem(&self) -> String {
         private_pem(&self.pkcs8)
     }
 
-    /// DKIM can sign with it (RFC 8301, RFC 8463).
+    /// Checks that the key can sign DKIM (RFC 8301, RFC 8463).
     ///
     /// # Errors
-    /// Why not.
+    /// Fails if the algorithm or key size is unsupported.
     pub fn check_for_dkim(&self) -> Result<(), KeyError> {
         match self.kind {
             KeyAlgorithm::Ed25519 | KeyAlgorithm::Rsa(2048..=8192) => Ok(()),
@@ -68,23 +68,23 @@ impl PrivateKey {
     }
 }
 
-/// Without the key.
+/// Omits the key material.
 impl fmt::Debug for PrivateKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "PrivateKey({:?})", self.kind)
     }
 }
 
-/// The first private key of a file's octets: PEM in any of the forms that people have, or DER.
+/// Parses the first private key in a file's contents, in PEM or DER.
 ///
 /// # Errors
-/// What the file holds instead.
+/// Describes what the file contains instead.
 pub fn private_key(bytes: &[u8]) -> Result<PrivateKey, KeyError> {
     let mut fault = None;
     for content in contents(bytes)? {
         match content {
             Content::Private(key) => return Ok(key),
-            // Parameters of a curve stand before its key; the first thing that says more names the fault.
+            // Curve parameters precede their key, so report the first more specific error.
             other => {
                 fault = fault
                     .filter(|fault| *fault != KeyError::Other)
@@ -105,9 +105,9 @@ pub fn private_keys(bytes: &[u8]) -> Vec<PrivateKey> {
     keys.collect()
 }
 
-/// A private key's DER (PKCS#8) as PEM.
+/// Encodes a PKCS#8 DER private key as PEM.
 pub fn private_pem(der: &[u8]) -> String {
-    /// Characters a line (RFC 7468 section 2).
+    /// Characters per line (RFC 7468 section 2).
     const LINE: usize = 64;
     let text = base64::encode(der);
     let mut out = String::from("-----BEGIN PRIVATE KEY-----\n");
@@ -118,11 +118,11 @@ pub fn private_pem(der: &[u8]) -> String {
     out + "-----END PRIVATE KEY-----\n"
 }
 
-/// What one block holds.
+/// The parsed content of one PEM block or DER element.
 pub(crate) enum Content {
     Private(PrivateKey),
     Certificate(Vec<u8>),
-    /// None of both.
+    /// Neither a usable private key nor a certificate.
     Not(KeyError),
 }
 
@@ -136,7 +136,7 @@ impl Content {
     }
 }
 
-/// What a file holds, in its order.
+/// Parses all blocks of a file, in order.
 pub(crate) fn contents(bytes: &[u8]) -> Result<Vec<Content>, KeyError> {
     if let Ok((element, _)) = der::parse_first(bytes)
         && element.tag == SEQUENCE
@@ -153,7 +153,7 @@ pub(crate) fn contents(bytes: &[u8]) -> Result<Vec<Content>, KeyError> {
     }
     let blocks = armor::blocks(&text);
     if blocks.is_empty() {
-        // The base64 of a key alone, as DKIM tools of other mail servers keep it.
+        // Bare base64 without PEM boundaries, as the DKIM tools of other mail servers store keys.
         return match base64::decode(text.trim_start_matches('\u{feff}'))
             .map(|bytes| content(&bytes))
         {
@@ -180,7 +180,7 @@ fn classify_block(block: &armor::Block) -> Content {
     }
 }
 
-/// What an element is, by its structure.
+/// Identifies a DER element by its structure.
 fn content(bytes: &[u8]) -> Content {
     let element = match der::parse_first(bytes) {
         Ok((element, _)) if element.tag == SEQUENCE => element,
@@ -217,16 +217,16 @@ fn content(bytes: &[u8]) -> Content {
                 pkcs8(&algorithm, element.encoded),
             )
         }
-        // SEC 1; the curve stands in it, and PKCS#8 has it outside.
+        // SEC 1. The curve is inside the key; PKCS#8 puts it in the algorithm identifier.
         [INTEGER, OCTET_STRING, CONTEXT_0, ..] => {
             let algorithm = der::element(SEQUENCE, &[&der::element(OID, &[EC]), parts[2].content]);
             made(KeyAlgorithm::Ec, pkcs8(&algorithm, element.encoded))
         }
         // EncryptedPrivateKeyInfo.
         [SEQUENCE, OCTET_STRING] => Content::Not(KeyError::Encrypted),
-        // SubjectPublicKeyInfo, and PKCS#1's.
+        // SubjectPublicKeyInfo, or a PKCS#1 public key.
         [SEQUENCE, der::BIT_STRING] | [INTEGER, INTEGER] => Content::Not(KeyError::PublicKey),
-        // A certificate and a request differ in what is signed: a request begins with its version 0.
+        // Unlike a certificate, a signing request's signed part begins with version 0.
         [SEQUENCE, SEQUENCE, der::BIT_STRING] => match der::parse_first(parts[0].content) {
             Ok((version, _)) if version.encoded == ZERO => Content::Not(KeyError::Request),
             _ => Content::Certificate(element.encoded.into()),
@@ -245,7 +245,7 @@ fn pkcs8(algorithm: &[u8], key: &[u8]) -> Vec<u8> {
     der::element(SEQUENCE, &[ZERO, algorithm, &key])
 }
 
-/// By the algorithm that PKCS#8 names.
+/// Determines the key type from the PKCS#8 algorithm identifier.
 fn kind(algorithm: &der::Element<'_>, key: &der::Element<'_>) -> KeyAlgorithm {
     let oid = der::parse_all(algorithm.content)
         .first()
@@ -262,7 +262,7 @@ fn kind(algorithm: &der::Element<'_>, key: &der::Element<'_>) -> KeyAlgorithm {
     }
 }
 
-/// Bits of a positive number.
+/// Returns the bit length of a positive integer.
 fn bits(number: &[u8]) -> usize {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     let number = &number[zeros..];

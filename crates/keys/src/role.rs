@@ -1,9 +1,9 @@
-//! Roles: the part of a node's certificate that says what the node may do.
+//! Roles, which a node's certificate carries to authorize its requests.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// What a node is in its cluster.
+/// The role of a node or user in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Role {
     /// Accepts mail and appends it.
@@ -14,14 +14,14 @@ pub enum Role {
     Delivery,
     /// The Kubernetes operator.
     Operator,
-    /// A person with the command line.
+    /// An administrator using the command line.
     Admin,
     /// A person who may see and act on one tenant's mail only. The name is the tenant.
     Tenant,
 }
 
 impl Role {
-    /// All of them, for messages and for `--role`.
+    /// All roles, for error messages and `--role`.
     pub const ALL: [Role; 6] = [
         Role::Edge,
         Role::Queue,
@@ -31,7 +31,7 @@ impl Role {
         Role::Tenant,
     ];
 
-    /// As it stands in the URI and on the command line.
+    /// Returns the name used in certificate URIs and on the command line.
     pub fn as_str(self) -> &'static str {
         match self {
             Role::Edge => "edge",

@@ -1,11 +1,11 @@
-//! Sealing keys: 32 random octets.
+//! Sealing (encryption) keys: 32 random bytes.
 
 use crate::{base64, text};
 
-/// Octets of a sealing key.
+/// Length of a sealing key in bytes.
 const KEY_BYTES: usize = 32;
 
-/// A sealing key out of a file's octets: themselves, or their text in hexadecimal or base64. `None`: it is none of these.
+/// Parses a sealing key from raw bytes, hexadecimal or base64. Returns `None` for anything else.
 pub fn sealing_key(bytes: &[u8]) -> Option<[u8; KEY_BYTES]> {
     if let Ok(key) = bytes.try_into() {
         return Some(key);

@@ -1,14 +1,14 @@
-//! Whether a file is still the one that was read.
+//! Detects file changes from metadata.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// One state of a file, told from others without reading it. It is another one when the content, the owner or the permissions change,
-/// and when a link leads to another file: the kubelet shows a new version of a volume by turning one.
+/// A fingerprint of a file's metadata. It changes with the content, owner or permissions, and when
+/// a symlink is retargeted, which is how the kubelet updates a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FileStamp {
-    /// A clock that was set back makes a change look old, but not alike.
+    /// The ctime. Setting the clock back makes a change look old, but the value still differs.
     ctime: (i64, i64),
     mtime: (i64, i64),
     size: u64,
@@ -16,7 +16,7 @@ pub struct FileStamp {
 }
 
 impl FileStamp {
-    /// Follows links; `None`: there is no such file.
+    /// Reads the fingerprint, following symlinks. Returns `None` if the file does not exist.
     pub fn from_path(path: &Path) -> Option<FileStamp> {
         std::fs::metadata(path).ok().as_ref().map(FileStamp::from)
     }

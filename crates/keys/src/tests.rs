@@ -1,4 +1,4 @@
-//! Keys and certificates in the forms in which people have them.
+//! Tests for parsing keys and certificates in real-world formats.
 
 use proptest::prelude::*;
 
@@ -10,7 +10,7 @@ const ED25519: &str = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIJ1hsZ3v
 /// What OpenSSL 3 writes for `openssl ecparam -name prime256v1 -genkey`.
 const SEC1: &str = "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n-----BEGIN EC PRIVATE KEY-----\nMHcCAQEEIKTKiz9gVG9BvhEG+cGDl80RNdp8HtaImSDlYNwmIwj5oAoGCCqGSM49\nAwEHoUQDQgAEfHWfcM8TysEMY5z5p7BFzCZxlvA/NORFDUM9BYRVQ+siRyNRxDPj\nAn/hAxOf3x/BQpp8Kwe+pIYVoZxS36HZhg==\n-----END EC PRIVATE KEY-----\n";
 
-/// An RSA key in PKCS#1 whose modulus has so many bits. It signs nothing.
+/// Builds a dummy PKCS#1 RSA key with a modulus of `bits` bits. The key cannot sign.
 fn rsa(bits: usize) -> Vec<u8> {
     let mut modulus = vec![0x5a; bits / 8];
     modulus[0] = 0xc1;
@@ -32,7 +32,7 @@ fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
     text.encode_utf16().flat_map(unit).collect()
 }
 
-/// One text in the forms that editors, shells, secret stores and people make of it.
+/// Returns variants of `text` as mangled by editors, shells, secret stores and users.
 fn mangled_variants(text: &str) -> Vec<(&'static str, Vec<u8>)> {
     let one_line = text.replace('\n', "");
     let escaped = text.replace('\n', "\\n");
@@ -185,7 +185,7 @@ fn unusable_input_gives_specific_error() {
     ];
     for (text, fault) in cases {
         assert_eq!(private_key(text.as_bytes()), Err(fault), "{text}");
-        // The cause is the same, however the file was saved.
+        // The error does not depend on the file's encoding.
         if fault != KeyError::Empty {
             assert_eq!(
                 private_key(&utf16(&text, u16::to_le_bytes)),
@@ -214,11 +214,11 @@ fn dkim_check_enforces_algorithm_and_size() {
     );
 }
 
-/// Characters of a key in a row that an error may have by chance, and no more.
+/// Length of a key substring that counts as a leak; shorter matches can be coincidence.
 const RUN: usize = 8;
 
 proptest! {
-    /// Whatever a file holds, and whatever befell it, an error has nothing of it.
+    /// Errors never quote the file, even if it is corrupted or truncated.
     #[test]
     fn errors_never_leak_key_material(
         bytes in proptest::collection::vec(any::<u8>(), 12..200),
@@ -227,7 +227,7 @@ proptest! {
         with in "[ -~]",
     ) {
         let secret = base64::encode(&bytes);
-        // Also a key whose structure is right up to some place.
+        // Also test a key with a partly valid structure.
         let key = element(SEQUENCE, &[&element(INTEGER, &[&[0]]), &element(OCTET_STRING, &[&bytes])]);
         for der in [&bytes, &key] {
             let secrets = [secret.clone(), base64::encode(der)];

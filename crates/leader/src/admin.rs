@@ -1,4 +1,4 @@
-//! What a person asks of a shard and does to its items.
+//! Handles admin actions and retry requests for a shard's items.
 
 use std::collections::BTreeSet;
 
@@ -11,11 +11,11 @@ use super::waiter::Waiter;
 use super::{Answer, Leader, LeaderContext, ShardRows};
 use crate::{RequestId, StreamId};
 
-/// Items of one Act request: an entry's context stays far below 256 KiB.
+/// Maximum items per Act request, which keeps an entry's context far below 256 KiB.
 pub const ACT_ITEMS_MAX: usize = 1_000;
 
-/// Octets of an actor's name, and of the reason of a hold: one of them stands in the row of each held item, which stays below
-/// 1 KiB.
+/// Maximum bytes in an actor's name. The name or the hold reason is stored in each held item's row,
+/// which stays below 1 KiB.
 const ACTOR_BYTES_MAX: usize = 100;
 const REASON_BYTES_MAX: usize = queue::RESULT_TEXT_MAX;
 
@@ -26,7 +26,7 @@ pub(super) const FIRST_ITEM: ItemId = ItemId {
 };
 
 impl Leader {
-    /// A person's decision becomes an entry.
+    /// Proposes a log entry for an admin action.
     pub fn act(
         &mut self,
         id: RequestId,
@@ -61,7 +61,8 @@ impl Leader {
         self.propose(command, Bytes::new(), Waiter::Admin(id), cx);
     }
 
-    /// Asks the node that has a held or dropped item to release it. The mark then takes effect.
+    /// Asks the node that leased an item to release it if a hold or drop is pending, so that the
+    /// action takes effect.
     pub(super) fn withdraw_if_marked(
         &self,
         item: ItemId,
@@ -83,9 +84,10 @@ impl Leader {
         }
     }
 
-    /// A delivery node has what items lacked that it deferred, such as a password of this relay's own: those that wait are due now. The
-    /// request may overtake the settle of such an item, so it also covers those that are still leased to that node. No
-    /// other item changes, and no pause of a destination ends, for it says nothing of the host.
+    /// Makes deferred items due now because the delivery node has obtained what they lacked, such
+    /// as one of this relay's passwords. The request may overtake an item's settle, so it also
+    /// covers items still leased to that node. Destination pauses are unaffected, since the request
+    /// says nothing about the host.
     pub(super) fn retry(
         &mut self,
         id: StreamId,
@@ -143,8 +145,8 @@ impl Leader {
         self.propose(command, Bytes::new(), Waiter::Internal, cx);
     }
 
-    /// Prepares an entry that makes these items due. A settle that is decided already must precede that entry in the log, and one that is
-    /// still to come must not set a later time.
+    /// Prepares for an entry that makes these items due. Pending settles must precede that entry in
+    /// the log, and future settles must not set a later time.
     fn prepare_immediate_retry(
         &mut self,
         items: &[ItemId],
@@ -160,8 +162,8 @@ impl Leader {
         }
     }
 
-    /// Nothing keeps these items from an attempt: neither this leader, nor a pause of a delivery node after failed connections. The
-    /// nodes hear of it before they get the items, on the same streams.
+    /// Clears everything that would delay these items: leader postponements and delivery nodes'
+    /// connection backoff. The nodes are notified before they get the items, on the same streams.
     fn try_now(&mut self, items: &[ItemId], cx: &mut LeaderContext<'_, impl ShardRows>) {
         self.prepare_immediate_retry(items, cx);
         let rows = items.iter().filter_map(|item| cx.rows.items().get(item));
@@ -178,12 +180,12 @@ impl Leader {
     }
 }
 
-/// At most so many octets of a text, whole characters.
+/// Truncates text to at most `max_bytes` bytes, on a character boundary.
 fn truncate_utf8(text: &str, max_bytes: usize) -> &str {
     &text[..text.floor_char_boundary(max_bytes)]
 }
 
-/// The answer to an applied Admin entry.
+/// Builds the response for an applied Admin entry.
 pub(super) fn outcome(effects: &[Effect]) -> v1::ActResponse {
     let mut response = v1::ActResponse::default();
     for effect in effects {

@@ -1,4 +1,4 @@
-//! Append and chunks: what a leader can tell before it proposes, and what `apply` tells.
+//! Handles Append and chunk requests: the checks before proposing, and the responses after `apply`.
 
 use std::time::Instant;
 
@@ -16,22 +16,24 @@ use super::waiter::Waiter;
 use super::{Leader, LeaderContext, ShardRows};
 use crate::{AppendKind, RequestId};
 
-/// A ULID older or newer than this against wall time, and unknown, is refused: within it a finished message's id
-/// is still remembered (30 minutes), so a late retry can never be taken for a new message.
+/// An unknown ULID further than this from wall time is rejected, in ms. Finished IDs are retained
+/// for 30 minutes, so a late retry can never be mistaken for a new message.
 pub const STALE_MS: u64 = 15 * 60 * 1000;
 
-/// Octets of unfinished uploads that a shard keeps; beyond them new chunks get UPLOAD_GONE. Ten of the largest
-/// messages a shard: uploads are not yet owed to anyone, and the disk is.
+/// Maximum bytes of incomplete uploads per shard, enough for ten of the largest messages. Further
+/// chunks get `UPLOAD_GONE`. Disk space goes to accepted mail first.
 pub const UPLOAD_BYTES_MAX: u64 = 512 << 20;
 
-/// An upload expires this long after its last chunk, in milliseconds: an edge sends one every two minutes at least.
+/// An upload expires this long after its last chunk, in milliseconds: an edge sends one every two
+/// minutes at least.
 const UPLOAD_IDLE_MS: u64 = 10 * 60 * 1000;
 
 /// Uploads looked at in one scan.
 const UPLOADS_SCANNED: usize = 1_000;
 
 impl Leader {
-    /// Decides on a message or a chunk. `full`: a majority of the group's disks takes no more.
+    /// Handles a message, chunk or abandon request. `full` means a majority of the group's disks is
+    /// full.
     pub fn append(
         &mut self,
         what: AppendKind,
@@ -47,7 +49,8 @@ impl Leader {
                 if let Some(known) = self.duplicate_outcome(facts.message, facts.digest, cx.rows) {
                     return cx.out.answer_append(request, known);
                 }
-                // Its edge heard of the version in force before this shard has it: it comes again.
+                // The edge learned of the new version before this shard activated it. The edge will
+                // retry.
                 if facts.min_version() > cx.rows.shard().version_in_force()
                     && !planted(Bug::AppendsEarly)
                 {
@@ -67,7 +70,7 @@ impl Leader {
                 if rows.finished().get(&message).is_some()
                     || rows.messages().get(&message).is_some()
                 {
-                    // The message exists: a retried chunk of it was stored.
+                    // The message exists, so this is a retry of a stored chunk.
                     return cx.out.answer_append(request, AppendOutcome::ChunkStored);
                 }
                 if full {
@@ -97,8 +100,9 @@ impl Leader {
         }
     }
 
-    /// The client of an upload left before its end. Else it would count against [`UPLOAD_BYTES_MAX`] until it is idle for
-    /// [`UPLOAD_IDLE_MS`], and a handful of clients that break off would keep all big mail out.
+    /// Discards an upload whose client disconnected. Otherwise it would count against
+    /// [`UPLOAD_BYTES_MAX`] for [`UPLOAD_IDLE_MS`], and a few aborting clients could block all
+    /// large mail.
     fn abandon(
         &mut self,
         message: Ulid,
@@ -108,7 +112,7 @@ impl Leader {
         if cx.rows.uploads().get(&message).is_none() || self.in_flight.contains(&message) {
             return cx.out.answer_append(request, AppendOutcome::UploadGone);
         }
-        // An Append that does not fit its chunks drops them, in every version of the state machine.
+        // In every state machine version, an Append that does not match its chunks discards them.
         let facts = MessageFacts {
             message,
             tenant: "".into(),
@@ -139,7 +143,7 @@ impl Leader {
         self.propose(command, Bytes::new(), waiter, cx);
     }
 
-    /// The answer for an id that this shard knows, or has in flight.
+    /// Returns the outcome for an ID that is already queued, finished or in flight.
     fn duplicate_outcome(
         &self,
         message: Ulid,
@@ -199,7 +203,7 @@ impl Leader {
         };
         self.in_flight.insert(message);
         if fast || planted(Bug::HeadForBody) {
-            // With chunks it is the head alone.
+            // For a chunked message, the data is only the head.
             cx.bodies.insert(message, body.clone());
         }
         let command = Command::Append(Box::new(append));
@@ -207,8 +211,8 @@ impl Leader {
             let waiter = Waiter::Append(request, message, reserved);
             return self.propose(command, body, waiter, cx);
         }
-        // A one-entry Append has only Created and AlreadyQueued left as outcomes at apply, both a 250: it is answered
-        // at commit, which needs neither this node's own fsync nor its apply.
+        // A single-entry Append can only end as Created or AlreadyQueued, both a 250. It is
+        // therefore answered at commit, without waiting for this node's fsync or apply.
         let ticket = self.ticket();
         self.waiters
             .insert(ticket, Waiter::AnsweredAtCommit(message, reserved));
@@ -226,7 +230,7 @@ impl Leader {
         }
     }
 
-    /// Chunks whose turn it is.
+    /// Proposes waiting chunks, up to the in-flight limit.
     pub(super) fn run_chunks<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
         while let Some(chunk) = self.chunks.next() {
             let command = Command::BodyChunk {
@@ -238,7 +242,7 @@ impl Leader {
         }
     }
 
-    /// Uploads that nobody continues.
+    /// Proposes the expiry of idle uploads.
     pub(super) fn expire_uploads(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         if cx.rows.shard().upload_bytes == 0 {
             return;
@@ -258,7 +262,7 @@ impl Leader {
     }
 }
 
-/// The answer to an Append of chunks.
+/// Returns the outcome of an applied Append for a chunked message.
 pub(super) fn outcome(effects: &[Effect]) -> AppendOutcome {
     let of = |effect: &Effect| match effect {
         Effect::Created { .. } => Some(AppendOutcome::Created),
@@ -273,7 +277,7 @@ pub(super) fn outcome(effects: &[Effect]) -> AppendOutcome {
         .unwrap_or(AppendOutcome::Unknown)
 }
 
-/// The answer to a chunk.
+/// Returns the outcome of an applied chunk.
 pub(super) fn chunk_outcome(effects: &[Effect]) -> AppendOutcome {
     let stored = effects
         .iter()

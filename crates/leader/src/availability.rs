@@ -1,15 +1,16 @@
-//! Since when a shard's mail can be delivered at all, in cluster time.
+//! Tracks since when a shard has had delivery nodes, in cluster time.
 //!
-//! Mail that expired before was never refused: the cluster was off, or had no delivery nodes. Only the leader knows, and the next
-//! one begins anew: late is safe, early is not.
+//! Mail that expired before then was never rejected; the cluster was down or had no delivery nodes.
+//! This state is leader-local and a new leader starts over. A later start time is safe, an earlier
+//! one is not.
 
 use queue::{Message, Timestamp};
 
-/// Without a delivery node for longer than this, the mail could not be delivered, ms. A node that restarts, or whose stream breaks,
-/// is back sooner; so is a lease session that lives on.
+/// Having no delivery node for longer than this counts as an outage, in ms. A restart or stream
+/// reconnect takes less, as does the lifetime of an unattended lease session.
 const OUTAGE_THRESHOLD_MS: u64 = 60 * 1000;
 
-/// The delivery nodes of a shard, as far as it matters to what expires.
+/// Tracks the availability of a shard's delivery nodes, for expiry decisions.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DeliveryAvailability {
     since: Option<Timestamp>,
@@ -17,7 +18,7 @@ pub(super) struct DeliveryAvailability {
 }
 
 impl DeliveryAvailability {
-    /// At least one is there.
+    /// Records that at least one delivery node is connected.
     pub(super) fn record_available(&mut self, now: Timestamp) {
         if self.since(now).is_none() {
             self.since = Some(now);
@@ -25,13 +26,14 @@ impl DeliveryAvailability {
         self.last_seen = now;
     }
 
-    /// Since when some are there; `None`: there are none.
+    /// Returns since when delivery nodes have been available, or `None` if there are none.
     pub(super) fn since(&self, now: Timestamp) -> Option<Timestamp> {
         let absent = now.0.saturating_sub(self.last_seen.0) > OUTAGE_THRESHOLD_MS;
         self.since.filter(|_| !absent)
     }
 
-    /// Since when a message can be delivered, where that leaves it less than `least_ms` until it expires.
+    /// Returns when delivery became possible, if that left the message less than `least_ms` before
+    /// its expiry.
     pub(super) fn overdue(
         &self,
         message: &Message,

@@ -1,12 +1,12 @@
-//! Bodies of young messages, so that handouts and reports need no read.
+//! A cache of recent message bodies, so that leasing items and composing DSNs need no disk read.
 
 use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
 use mail::Ulid;
 
-/// Bodies of young messages, so that a handout needs no read. First in, first out, by octets; shared by all shards
-/// of a node. The octets are those of the Raft entry cache (one allocation), so this mostly costs the map.
+/// A FIFO cache of recent message bodies, bounded in bytes and shared by all of a node's shards.
+/// Bodies share their allocation with the Raft entry cache, so the main cost is the map.
 pub struct BodyCache {
     limit: usize,
     bytes: usize,
@@ -15,7 +15,7 @@ pub struct BodyCache {
 }
 
 impl BodyCache {
-    /// Holds at most `limit` octets.
+    /// Creates a cache that holds at most `limit` bytes.
     pub fn new(limit: usize) -> BodyCache {
         BodyCache {
             limit,
@@ -25,7 +25,7 @@ impl BodyCache {
         }
     }
 
-    /// Keeps a body for a while.
+    /// Caches a body, evicting the oldest ones if needed.
     pub fn insert(&mut self, message: Ulid, body: Bytes) {
         let size = body.len();
         if size == 0 || size > self.limit {
@@ -45,12 +45,12 @@ impl BodyCache {
         }
     }
 
-    /// A body that is still here.
+    /// Returns a cached body.
     pub fn get(&self, message: &Ulid) -> Option<Bytes> {
         self.bodies.get(message).cloned()
     }
 
-    /// A message that is finished.
+    /// Evicts the body of a finished message.
     pub fn remove(&mut self, message: &Ulid) {
         if let Some(body) = self.bodies.remove(message) {
             self.bytes -= body.len();

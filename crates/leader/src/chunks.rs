@@ -1,7 +1,7 @@
-//! Chunks of big bodies on their way into the log: few at a time, and of all uploads in turn.
+//! Schedules chunks of large bodies into the log, a few at a time and round-robin across uploads.
 //!
-//! The bound is on entries in flight, never on uploads: a slow client may take an hour to its final dot, and must hold
-//! no place meanwhile. Between the chunks the shard's small entries have their turn at the disk and the network.
+//! The limit is on entries in flight, not on uploads, because a slow client may take an hour and
+//! must not hold a slot meanwhile. Small entries get the disk and network between chunks.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -10,34 +10,34 @@ use mail::Ulid;
 
 use crate::RequestId;
 
-/// Chunk entries of a shard that are proposed and not applied: 4 MiB at most, which a disk takes in some ten
-/// milliseconds, so that is what a small entry waits behind.
+/// Maximum proposed but unapplied chunk entries per shard. That is at most 4 MiB, or tens of
+/// milliseconds of disk time ahead of a small entry.
 pub const CHUNKS_IN_FLIGHT_MAX: usize = 4;
 
-/// A chunk that waits for its turn. The octets are bounded at the node's door
-/// (`queue-node/src/serve`) until its request is answered.
+/// A body chunk waiting to be proposed. Its bytes count against the node's admission limit
+/// (`queue-node/src/serve`) until the request is answered.
 pub struct Chunk {
-    /// Of which message.
+    /// The message ID.
     pub message: Ulid,
-    /// Position.
+    /// The chunk number.
     pub seq: u32,
-    /// Octets.
+    /// The chunk's bytes.
     pub data: Bytes,
-    /// To be answered.
+    /// The request to answer.
     pub request: RequestId,
 }
 
-/// The chunks of one shard.
+/// One shard's queue of body chunks waiting to be proposed.
 #[derive(Default)]
 pub struct ChunkQueue {
     in_flight: usize,
-    /// Uploads that have something waiting, in turn.
+    /// Uploads with waiting chunks, in round-robin order.
     ring: VecDeque<Ulid>,
     waiting: HashMap<Ulid, VecDeque<Chunk>>,
 }
 
 impl ChunkQueue {
-    /// A chunk waits for its turn.
+    /// Queues a chunk.
     pub fn push(&mut self, chunk: Chunk) {
         let message = chunk.message;
         let of_upload = self.waiting.entry(message).or_default();
@@ -47,7 +47,8 @@ impl ChunkQueue {
         of_upload.push_back(chunk);
     }
 
-    /// The next one that may be proposed now. It counts as in flight until [`ChunkQueue::complete_one`].
+    /// Returns the next chunk that may be proposed. It counts as in flight until
+    /// [`ChunkQueue::complete_one`].
     pub fn next(&mut self) -> Option<Chunk> {
         if self.in_flight >= CHUNKS_IN_FLIGHT_MAX {
             return None;
@@ -64,12 +65,12 @@ impl ChunkQueue {
         Some(chunk)
     }
 
-    /// A proposed one was applied, or came to nothing.
+    /// Records that a proposed chunk was applied or failed.
     pub fn complete_one(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
-    /// Those that were never proposed.
+    /// Removes and returns the chunks that were never proposed.
     pub fn drain(&mut self) -> Vec<Chunk> {
         let waiting = &mut self.waiting;
         let uploads = self.ring.drain(..);

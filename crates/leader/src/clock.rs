@@ -84,24 +84,24 @@ fn medians(own_ms: u64, others: &[u64]) -> (u64, u64) {
     (all[(all.len() - 1) / 2], all[all.len() / 2])
 }
 
-/// The clock of one leader's term.
+/// The cluster clock for one leader term.
 #[derive(Debug, Clone)]
 pub(super) struct ClusterClock {
     base: u64,
     since: Instant,
     highest: u64,
     offset: ClockOffset,
-    /// How long the machine had slept, as far as `base` includes it.
+    /// The machine's total suspend time already included in `base`, in ms.
     add_suspend_time: Option<u64>,
     /// The known clocks disagree and there is no majority, so `offset` may be wrong.
     is_disputed: bool,
-    /// This node's wall clock is outvoted; `None` before the first check.
+    /// Whether this node's wall clock disagrees with the majority. `None` before the first check.
     outvoted: Option<bool>,
     next_check: Instant,
 }
 
 impl ClusterClock {
-    /// The clock of a new leader. It shows wall time until [`ClusterClock::resume`].
+    /// Creates a new leader's clock. It shows wall time until [`ClusterClock::resume`].
     pub(super) fn elected(own_ms: u64, others: &[u64], now: Instant) -> Self {
         // Of two clocks the earlier one is safer, because the later one could expire mail.
         let (median, upper) = medians(own_ms, others);
@@ -139,7 +139,7 @@ impl ClusterClock {
         self.offset = if is_unchanged { stored } else { offset };
     }
 
-    /// Cluster time. It never goes back.
+    /// Returns cluster time, which is monotonic.
     pub(super) fn now(&mut self, now: Instant) -> Timestamp {
         let elapsed = now.saturating_duration_since(self.since).as_millis() as u64;
         self.highest = self.highest.max(self.base + elapsed);
@@ -151,7 +151,8 @@ impl ClusterClock {
         self.offset.to_wall(time)
     }
 
-    /// `total_ms`: how long the machine has slept since it booted.
+    /// Advances the clock by any new suspend time. `total_ms` is the machine's total suspend time
+    /// since boot.
     pub(super) fn slept(&mut self, total_ms: u64) {
         let before = *self.add_suspend_time.get_or_insert(total_ms);
         let more = total_ms.saturating_sub(before);

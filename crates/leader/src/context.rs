@@ -1,28 +1,28 @@
-//! What one turn of a leader works with.
+//! The context passed to a leader for each event.
 
 use std::time::Instant;
 
 use super::{BodyCache, LeaderOutput, Streams};
 
-/// What a leader is told of the world beyond its shard.
+/// Information from outside the shard that a leader needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Environment {
-    /// How long this machine has slept since it was started, ms. Monotonic clocks stand still meanwhile.
+    /// This machine's total suspend time since boot, in ms. Monotonic clocks stop during suspend.
     pub slept_ms: u64,
-    /// The newest version of the state machine that the program of every voter of the group knows.
+    /// The newest state machine version that every voter of the group supports.
     pub voters_supported_version: u32,
 }
 
-/// The parts of a node's state thread, each borrowed for itself, while one leader takes one event.
+/// The parts of a node's state thread that a leader borrows while handling one event.
 pub struct LeaderContext<'a, R> {
     /// The shard's rows, as of the last applied entry.
     pub rows: &'a mut R,
-    /// The Lease streams that stand at this node.
+    /// The Lease streams open on this node.
     pub streams: &'a mut Streams,
-    /// Bodies of young messages.
+    /// Cache of recent message bodies.
     pub bodies: &'a mut BodyCache,
-    /// The monotonic clock, read once for the turn.
+    /// The monotonic clock, read once per event.
     pub now: Instant,
-    /// What the leader wants done.
+    /// Collects the leader's output.
     pub out: &'a mut LeaderOutput,
 }

@@ -29,11 +29,11 @@ impl Leader {
         others.truncate(LISTED_ITEMS_MAX.saturating_sub(listed.len()));
         open.handed_back.extend(others);
 
-        // All of its items, or each destination would cost another crash.
+        // Hold all of the message's items, or each destination would cause another crash.
         let first = ItemId { message, number: 0 };
         let mut items = cx.rows.items().range(Some(&first), ACT_ITEMS_MAX);
         items.retain(|(id, _)| id.message == message);
-        // It is in another shard, or has been released or tried successfully since.
+        // The message is in another shard, or has since been released or attempted successfully.
         if items.iter().all(|(_, item)| item.lost_attempts == 0) {
             return;
         }

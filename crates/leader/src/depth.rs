@@ -1,8 +1,9 @@
-//! How much mail a shard holds, for `/metrics`. Its leader says it and nobody else, so a sum over all nodes counts nothing twice.
+//! Queue depth metrics for a shard. Only the leader reports them, so summing over nodes counts
+//! nothing twice.
 
 use queue::ShardState;
 
-/// Of one leader; when it goes, its node says that it holds nothing.
+/// One leader's queue depth gauges. They are reset to zero on drop.
 pub(super) struct DepthGauges {
     leads: metrics::Gauge,
     messages: metrics::Gauge,
@@ -22,7 +23,8 @@ impl DepthGauges {
         }
     }
 
-    /// Also that it leads: where several replicas share a process, another may have ceased to since.
+    /// Updates the gauges, including the leader gauge, which another replica in this process may
+    /// have reset.
     pub(super) fn update(&self, shard: &ShardState) {
         self.leads.set(1.0);
         self.count(shard);

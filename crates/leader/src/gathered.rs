@@ -1,7 +1,8 @@
-//! One report for all recipients of a message that have ended since the last one, and one notice for all that are late.
+//! Composes batched DSNs: one for all of a message's recipients that ended since the last DSN, and
+//! one delay notification for all delayed ones.
 //!
-//! The state machine says which they are and when it is time (`queue::Untold`); here the report is composed. Its entry tells and takes
-//! the marks away.
+//! The state machine tracks the recipients and due time (`queue::Untold`). The proposed entry
+//! queues the DSN and marks the recipients as reported.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,28 +19,29 @@ use super::report::{DsnRecipient, Reason};
 use super::waiter::Waiter;
 use super::{Leader, LeaderContext, PendingHeaderRead, ShardRows};
 
-/// Recipients of one report: with a reply of 512 octets for each it stays below the 1 MiB of an entry. The next report has the others.
+/// Maximum recipients per DSN. At 512 bytes of reply each, it stays below an entry's 1 MiB. The
+/// rest go in the next DSN.
 const REPORTED_MAX: usize = 250;
 const _: () = assert!(queue::RECIPIENTS_PER_ITEM_MAX <= REPORTED_MAX);
 
-/// What an entry tells of.
+/// The recipients that one DSN entry covers.
 #[derive(Default)]
 struct DsnBatch {
     items: Vec<ReportedItem>,
-    /// They will not get it.
+    /// Recipients that failed permanently.
     failed: Vec<DsnRecipient>,
-    /// Another server has it, and tells nobody.
+    /// Recipients relayed to a server that will not send a DSN.
     relayed: Vec<DsnRecipient>,
     late: Vec<DsnRecipient>,
 }
 
 impl Leader {
-    /// Whether the state machine gathers what senders hear.
+    /// Whether the active state machine version batches DSNs.
     pub(super) fn batches_dsns(rows: &impl ShardRows) -> bool {
         rows.shard().version_in_force() >= version::GATHERED_REPORTS
     }
 
-    /// It is time to tell of a message's recipients that have ended, or (`delayed`) of those that are late.
+    /// Starts a DSN for a message's ended recipients or, if `delayed`, for its delayed ones.
     pub(super) fn run_report(
         &mut self,
         id: Ulid,
@@ -49,13 +51,13 @@ impl Leader {
         let Some(message) = cx.rows.messages().get(&id) else {
             return;
         };
-        // One at a time: the next one tells what this one leaves.
+        // One DSN at a time per message. The next one covers the remainder.
         if self.timers_busy.insert(report_timer_id(id)) {
             self.with_header(PendingHeaderRead::Report(id, delayed), &message, cx);
         }
     }
 
-    /// The header block is there.
+    /// Composes and proposes the DSN once the message's header block is available.
     pub(super) fn report_with_header(
         &mut self,
         id: Ulid,
@@ -110,7 +112,7 @@ impl Leader {
         (reports, data.freeze())
     }
 
-    /// Items that wait, and whose sender was to hear of it by now.
+    /// Collects the waiting items whose delay notification is due.
     fn collect_delayed(
         &mut self,
         id: Ulid,
@@ -137,7 +139,8 @@ impl Leader {
                     late.push(DsnRecipient::from_rows(&recipient, &row));
                 }
             }
-            // The entry marks whole items. An item that does not fit stays due, and the next notice names it.
+            // The entry marks whole items. An item that does not fit stays due, and the next notice
+            // names it.
             if batch.late.len() + late.len() > REPORTED_MAX {
                 break;
             }
@@ -153,7 +156,7 @@ impl Leader {
     }
 }
 
-/// Recipients that have ended, and whose sender was not told.
+/// Collects the ended recipients not yet reported to the sender.
 fn collect_ended(id: Ulid, message: &Message, rows: &mut impl ShardRows) -> DsnBatch {
     let mut batch = DsnBatch::default();
     let mut left = REPORTED_MAX;
@@ -171,7 +174,7 @@ fn collect_ended(id: Ulid, message: &Message, rows: &mut impl ShardRows) -> DsnB
                 Some(Verdict::Delivered) => &mut batch.relayed,
                 _ => &mut batch.failed,
             };
-            // When those were tried last that are given up, is not kept.
+            // The last attempt time of expired recipients is not stored.
             let attempt = (verdict == Some(Verdict::Failed)).then_some(at);
             let batch = DsnRecipient::from_rows(&recipient, &row);
             one.push(DsnRecipient { attempt, ..batch });
@@ -210,7 +213,7 @@ fn recipients_of(
     recipients
 }
 
-/// What stands for a message's report among the timers that are worked on.
+/// Returns the pseudo item ID that represents a message's DSN among the timers in progress.
 fn report_timer_id(message: Ulid) -> ItemId {
     let number = ItemId::REPORT;
     ItemId { message, number }

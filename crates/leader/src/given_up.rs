@@ -1,4 +1,5 @@
-//! The log's last line about a recipient that is given up: no attempt says it, because time decides it.
+//! Logs the final line for each expired recipient. Expiry is decided by time, so no attempt logs
+//! it.
 
 use std::sync::Arc;
 
@@ -7,7 +8,8 @@ use queue::{Item, ItemId, Message, Recipient, RecipientId, RecipientResult, Verd
 use super::{Leader, LeaderContext, ShardRows};
 
 impl Leader {
-    /// One line for each recipient that is neither delivered nor refused. `results`: of an attempt that has just ended.
+    /// Logs one line per recipient that is neither delivered nor rejected. `results` are those of
+    /// an attempt that just ended.
     pub(super) fn log_given_up(
         &mut self,
         item: ItemId,
@@ -35,7 +37,7 @@ impl Leader {
     }
 }
 
-/// The recipients that still wait, each with what was last heard of it.
+/// Returns the recipients that are still waiting, each with its last reply.
 fn open(
     recipients: impl Iterator<Item = (RecipientId, Arc<Recipient>)>,
     reason: &Arc<str>,

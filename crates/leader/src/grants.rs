@@ -1,8 +1,8 @@
-//! The books of grants on their way: which credit was taken for which item, and what is to be given back.
+//! Credit accounting for lease grants that are proposed but not yet applied.
 //!
-//! A grant takes credit of a Lease stream when it is decided, long before its entry is applied. Whatever becomes of the
-//! entry, the credit must come to one of two ends: it is spent (the item was handed out, and the node gives new credit
-//! when it settles) or it goes back to the stream. Credit that is forgotten makes a node idle for ever.
+//! A grant takes credit from a Lease stream when it is decided, long before its entry is applied.
+//! That credit must either be spent (the item is sent, and the node replenishes credit when it
+//! settles) or be refunded to the stream. Leaked credit would leave a node idle forever.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use queue::scheduler::Scheduler;
 
 use crate::StreamId;
 
-/// The items whose grants ride on one entry. It goes with the entry's waiter, and ends in [`CreditLedger::applied`] or
-/// [`CreditLedger::roll_back`]: there is no third way to be rid of it.
+/// The items granted by one proposed entry. Travels with the entry's waiter and must be passed to
+/// [`CreditLedger::applied`] or [`CreditLedger::roll_back`].
 #[must_use = "the credit of a reservation is spent or given back, never forgotten"]
 #[derive(Debug, Default)]
 pub struct CreditReservation(Vec<ItemId>);
 
-/// Credit that is taken, and credit that goes back. It is the stream's, whichever lease session the grant was for: that one may end
-/// before the entry is applied.
+/// Reserved credit and pending refunds. Credit is tracked per stream, because the lease session may
+/// end before the entry is applied.
 #[derive(Debug, Default)]
 pub struct CreditLedger {
     taken: BTreeMap<ItemId, (StreamId, u64)>,
@@ -26,7 +26,7 @@ pub struct CreditLedger {
 }
 
 impl CreditLedger {
-    /// `bytes` of a stream's credit, and one item of it, are taken for a grant that is on its way.
+    /// Reserves one item and `bytes` of a stream's credit for a proposed grant.
     pub fn take(
         &mut self,
         reserved: &mut CreditReservation,
@@ -43,19 +43,21 @@ impl CreditLedger {
         self.taken.remove(&item);
     }
 
-    /// The item was not granted by an entry that was applied: its credit goes back.
+    /// Refunds the credit of an item that an applied entry did not grant.
     pub fn skipped(&mut self, item: ItemId) {
         self.refunds.extend(self.taken.remove(&item));
     }
 
-    /// The entry was applied. What it did not grant (an express grant beside a message that existed) goes back.
+    /// Refunds whatever an applied entry did not grant, such as an express grant for a duplicate
+    /// message.
     pub fn applied(&mut self, reserved: CreditReservation) {
         for item in reserved.0 {
             self.skipped(item);
         }
     }
 
-    /// The entry came to nothing, or nobody knows: the items wait again here, and the nodes have their credit back.
+    /// Handles an entry that failed or has an unknown outcome. Returns its items to the scheduler
+    /// and refunds their credit.
     pub fn roll_back(&mut self, reserved: CreditReservation, scheduler: &mut Scheduler) {
         for item in reserved.0 {
             scheduler.unpick(item);
@@ -63,12 +65,12 @@ impl CreditLedger {
         }
     }
 
-    /// What is to be given back to the streams now.
+    /// Takes the pending refunds.
     pub fn refunds(&mut self) -> Vec<(StreamId, u64)> {
         std::mem::take(&mut self.refunds)
     }
 
-    /// The leader's term is over: all that is not spent goes back.
+    /// Returns all unspent credit for refund at the end of the leader's term.
     pub fn end(&mut self) -> Vec<(StreamId, u64)> {
         let mut all = self.refunds();
         all.extend(std::mem::take(&mut self.taken).into_values());

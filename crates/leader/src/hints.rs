@@ -1,5 +1,5 @@
-//! Whom a request on a Lease stream concerns, and hints: what a delivery node says of the mail that it wants. A hint is no
-//! entry of the log; it changes the scheduler only.
+//! Routes Lease stream requests to shard leaders, and handles hints: a delivery node's flow control
+//! preferences. Hints change only the scheduler and are not written to the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,57 +13,60 @@ use queue::{Item, ItemId, LaneKey, LeaseSessionId, Message, Timestamp};
 use super::{Leader, Streams};
 use crate::StreamId;
 
-/// Octets of the reason for which a node leaves a destination or a lane alone: there may be a hundred thousand of them.
+/// Maximum bytes in the reason for pausing a destination or lane. There may be 100,000 such
+/// reasons.
 const REASON_BYTES_MAX: usize = 200;
 
-/// Octets of a parked lane's destination, class and tenant together, for the same reason: each is a name of DNS or shorter.
+/// Maximum total bytes of a parked lane's destination, class and tenant, to bound memory. Each is
+/// at most as long as a DNS name.
 const LANE_NAMES_MAX: usize = 3 * 255;
 
 /// Items that a node may report as waiting for a limit: twice what it can lease.
 const LIMITED_ITEMS_MAX: usize = 4_000;
 
-/// What a delivery node wants under one lease session.
+/// A delivery node's flow control preference for one lease session.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Hint {
-    /// These classes; empty: all.
+    /// The accepted mail classes. Empty means all.
     Classes(Vec<Arc<str>>),
-    /// So many unsettled items of each lane of a destination.
+    /// Maximum unsettled items per lane of a destination.
     Window(Destination, u32),
-    /// Nothing of a destination for a while.
+    /// Pauses a destination.
     Busy {
-        /// Which.
+        /// The destination.
         destination: Destination,
-        /// How long; 0: not any more.
+        /// Duration of the pause. 0 ends it.
         for_ms: u32,
-        /// Its hosts say so; else none of them is reached.
+        /// True if the hosts are deferring mail, false if none is reachable.
         is_reachable: bool,
-        /// For people; it may be empty.
+        /// Human-readable reason. May be empty.
         why: Arc<str>,
     },
-    /// Nothing of a lane for a while.
+    /// Pauses one lane: a tenant's mail of one class for one destination.
     Park {
-        /// Which.
+        /// The lane.
         lane: LaneKey,
-        /// How long; 0: not any more.
+        /// Duration of the pause. 0 ends it.
         for_ms: u32,
-        /// For people; it may be empty.
+        /// Human-readable reason. May be empty.
         why: Arc<str>,
     },
 }
 
-/// What is left to do about a request when [`Streams::route`] has seen it.
+/// What the caller must do with a request after [`Streams::route`].
 #[derive(Clone, PartialEq, Debug)]
 pub enum RouteAction {
-    /// Nothing.
+    /// The request is fully handled.
     Done,
-    /// It is for [`Leader::lease_request`] of this shard. Where that has no leader here, the stream is told `NotLeader`.
+    /// Pass the request to this shard's [`Leader::lease_request`]. If this node does not lead the
+    /// shard, respond with `NotLeader`.
     Request(u32, Request),
-    /// It is for [`Leader::hint`] of each of these shards that has a leader here.
+    /// Pass the hint to [`Leader::hint`] for each of these shards that this node leads.
     Hint(Vec<(u32, LeaseSessionId)>, Hint),
 }
 
 impl Streams {
-    /// Takes in what a request says of the stream itself, and says which leaders are to hear of it.
+    /// Applies a request's stream-level changes and returns which shard leaders must handle it.
     pub fn route(&mut self, id: StreamId, request: Request) -> RouteAction {
         let shard = match &request {
             Request::Open(open) => open.shard,
@@ -96,7 +99,7 @@ impl Streams {
         RouteAction::Request(shard, request)
     }
 
-    /// To the stream's lease sessions, or `only` to that of one shard.
+    /// Addresses a hint to all of the stream's lease sessions, or to that of shard `only`.
     fn address(&mut self, id: StreamId, only: Option<u32>, hint: Hint) -> RouteAction {
         let Some(stream) = self.get(id) else {
             return RouteAction::Done;
@@ -118,7 +121,7 @@ fn limits_by_item(limited: &v1::LimitedItems) -> BTreeMap<ItemId, Arc<str>> {
     all.take(LIMITED_ITEMS_MAX).collect()
 }
 
-/// `None`: it names a lane that no mail can have.
+/// Converts a busy report to a hint. Returns `None` if its lane names are too long to be valid.
 fn busy_hint(busy: &v1::DestinationBusy) -> Option<Hint> {
     let destination = Destination::from_canonical(&busy.destination);
     let why: Arc<str> =
@@ -144,7 +147,7 @@ fn busy_hint(busy: &v1::DestinationBusy) -> Option<Hint> {
 }
 
 impl Leader {
-    /// A node says what it wants under a lease session of this shard.
+    /// Applies a node's hint to one of this shard's lease sessions.
     pub fn hint(&mut self, session: LeaseSessionId, hint: &Hint, now: Instant) {
         match hint {
             Hint::Classes(classes) => self.scheduler.connect(session, classes.clone()),
@@ -173,7 +176,7 @@ impl Leader {
         }
     }
 
-    /// A destination that a node backs off from: it leaves the ring of that node until its time.
+    /// Stops leasing a destination's items to a session for `for_ms`, while its node backs off.
     pub(super) fn busy(
         &mut self,
         session: LeaseSessionId,
@@ -185,12 +188,13 @@ impl Leader {
         self.scheduler.busy(session, destination, until);
     }
 
-    /// Where no delivery node may get mail of the destination: until when, and why.
+    /// If the destination is paused for all delivery nodes, returns until when and why.
     pub fn destination_pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
         self.scheduler.destination_pause(destination)
     }
 
-    /// The same for one item, whose lane may be parked too.
+    /// If the item's destination or lane is paused for all delivery nodes, returns until when and
+    /// why.
     pub fn item_pause(&self, item: &Item, message: &Message) -> Option<(Timestamp, Arc<str>)> {
         self.scheduler.lane_pause(&item.lane(message))
     }

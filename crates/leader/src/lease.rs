@@ -1,7 +1,7 @@
-//! Leases: grants and handouts.
+//! Grants leases and sends leased items (handouts) to delivery nodes.
 //!
-//! Nothing is handed out before its grant is applied: a deposed leader cannot commit one, so no two nodes ever hold
-//! the same item by the log, without any lease of the leader's own.
+//! An item is sent only after its grant is applied. A deposed leader cannot commit a grant, so the
+//! log never gives an item to two nodes, and no leader lease is needed.
 
 use std::time::{Duration, Instant};
 
@@ -20,23 +20,25 @@ use super::waiter::Waiter;
 use super::{Leader, LeaderContext, ShardRows, Streams};
 use crate::{BodyPiece, HandoutId, HandoutReason, Outgoing, StreamId, UnreadableBody};
 
-/// Items that one entry grants at most: about 10 KiB of entry.
+/// Maximum grants per entry, which makes an entry of about 10 KiB.
 const GRANTS_PER_ENTRY_MAX: usize = 256;
 
-/// A body up to this size travels in its handout; a larger one is fetched by ranges.
+/// Bodies up to this size are sent with the leased item. Larger ones are fetched by range.
 pub const HANDOUT_BODY_MAX: u64 = 1 << 20;
 
-/// After this long (10 minutes, RFC 5321 4.5.3.2.6 wants ten after the final dot) the leader asks whether a node still works on a small item.
+/// Lease deadline for a small item, after which the leader checks that the node is still working on
+/// it. RFC 5321 4.5.3.2.6 allows ten minutes after the final dot.
 pub(super) const DEADLINE: Duration = Duration::from_secs(600);
 
-/// What a slow receiver is expected to take, octets a second: it moves the deadline of big mail.
+/// Assumed throughput of a slow receiver, in bytes per second. Extends the deadline of large mail.
 const SLOW_RECEIVER_BYTES_PER_SECOND: u64 = 20_000;
 
-/// An item whose grant was applied is handed out.
+/// The handout occasion and retry flag for a newly applied grant.
 pub(super) const GRANTED: (HandoutReason, bool) = (HandoutReason::Granted, false);
 
 impl Leader {
-    /// Grants for whoever has room, and the entry of this window.
+    /// Picks items for sessions with credit and proposes them with the batched keepalives and
+    /// extensions.
     pub(super) fn run_window(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let mut reserved = CreditReservation::default();
         let grants = self.pick(&mut reserved, cx);
@@ -107,7 +109,7 @@ impl Leader {
         grants
     }
 
-    /// What is due or expires by then has its turn.
+    /// Returns the time up to which items count as due or expired.
     pub(super) fn due_until(&mut self, now: Instant) -> Timestamp {
         let early_ms = u64::from(planted(Bug::Hasty)) * 3_000;
         self.time(now).plus(early_ms)
@@ -117,7 +119,8 @@ impl Leader {
         self.sessions.get(&session).is_none_or(|l| l.ending)
     }
 
-    /// An express grant: one in the Append's own entry, for a lane in which nothing waits.
+    /// Chooses express grants, which are part of the Append's own entry, for lanes without a
+    /// backlog.
     pub(super) fn express_grants(
         &mut self,
         facts: &MessageFacts,
@@ -130,7 +133,7 @@ impl Leader {
         if sessions.is_empty() {
             return grants;
         }
-        // Begins with another session each time: messages spread over the delivery nodes.
+        // Start at a random session, to spread messages across delivery nodes.
         let first = (facts.message.random() >> 8) as usize % sessions.len();
         for (number, item) in facts.items.iter().enumerate() {
             if item.hold.is_some() {
@@ -185,8 +188,8 @@ impl Leader {
         grants
     }
 
-    /// Sends an item with its envelope and body to the node that holds it now. `grant`: token and deadline. `again`: its
-    /// body could not be read a moment ago.
+    /// Sends a leased item, with envelope and body, to the node that holds it. `grant` is the token
+    /// and deadline. `again` marks a retry after a failed body read.
     pub(super) fn hand_out(
         &mut self,
         item: ItemId,
@@ -228,7 +231,7 @@ impl Leader {
                 !row.principal(&message).is_empty(),
             ),
         };
-        // Ordinary mail waits behind nothing, and costs no lookup.
+        // Look up the backlog only if there is one, so that ordinary mail costs no lookup.
         let counts = match self.scheduler.has_due(&row.destination) {
             true => rows.destinations().get(&row.destination),
             false => None,
@@ -285,12 +288,14 @@ impl Leader {
         cx.out.events.push((stream, outgoing));
     }
 
-    /// A body could not be read for its handout. Once it is looked up again: it may have been moved between the lookup
-    /// and the read. Then the item is taken back, as an attempt that was lost: due at once the first time, later by the
-    /// schedule, and after some times Held, so that a damaged body never makes anything spin.
+    /// Handles a failed body read for a handout. The read is retried once, since the body may have
+    /// moved after the lookup. Then the lease is revoked as a lost attempt: due immediately the
+    /// first time, later by the retry schedule, and eventually held. A damaged body therefore never
+    /// causes a loop.
     ///
-    /// Its lease session may have gone to another stream since, come to the same one again, or to this leader from another one: then
-    /// it was handed all that its node did not list, so this handout is void, and the node may be at work on the item.
+    /// The handout is void if its lease session has since reattached, to any stream or leader. The
+    /// session was then resent every item that its node did not list, so the node may be working on
+    /// this one.
     pub fn handle_unreadable_body(
         &mut self,
         failure: UnreadableBody,
@@ -304,12 +309,13 @@ impl Leader {
             let occasion = (failure.id.occasion, true);
             return self.hand_out(failure.item, failure.session, grant, occasion, cx);
         }
-        // Its node never saw the handout: the credit that it took is the node's own again.
+        // The node never saw the handout, so refund its credit.
         cx.streams.refund(failure.id.stream, failure.id.bytes);
         if deadline.is_none() {
             return;
         }
-        // On this very stream an earlier handout of the grant may have reached the node, after it had said what it holds.
+        // An earlier handout of this grant on the same stream may have reached the node after it
+        // listed its items.
         let repeated = failure.id.occasion == HandoutReason::Unlisted && failure.id.attachment > 1;
         if repeated && !planted(Bug::TakesBackBlindly) {
             return self.probe_lease(failure.item, failure.token, failure.session, cx);
@@ -334,7 +340,7 @@ impl Leader {
         self.take_back(settle, cx);
     }
 
-    /// The deadline of the grant that a handout was for; `None`: its node does not wait for this handout any more.
+    /// Returns the lease deadline for a handout, or `None` if the node no longer expects it.
     fn pending_handout_deadline(
         &self,
         failure: &UnreadableBody,
@@ -357,7 +363,8 @@ impl Leader {
         counts.then_some(deadline)
     }
 
-    /// The stream of a lease session, and how many of the shard's were bound to it so far.
+    /// Returns a lease session's stream, and how many times this shard's sessions have attached to
+    /// it.
     fn attachment(
         &self,
         session: LeaseSessionId,
@@ -395,7 +402,8 @@ fn open_recipients(
         .collect()
 }
 
-/// Where the log has the parts of a body. A part that it has not is left out: the read then ends short and says so.
+/// Returns the log locations of a body's extents. Missing ones are omitted, so the read comes up
+/// short and reports it.
 pub(super) fn pieces(rows: &mut impl ShardRows, body: &[queue::Extent]) -> Vec<BodyPiece> {
     let at = |e: &queue::Extent| {
         Some(BodyPiece {
@@ -412,7 +420,7 @@ fn deadline(time: Timestamp, size: u64) -> Timestamp {
     Timestamp(time.0 + DEADLINE.as_millis() as u64 + size * 1000 / SLOW_RECEIVER_BYTES_PER_SECOND)
 }
 
-/// To the wire.
+/// Converts an item ID to its wire form.
 pub fn item_ref(item: ItemId) -> v1::ItemRef {
     v1::ItemRef {
         message: proto::ulid_bytes(item.message),
@@ -420,7 +428,7 @@ pub fn item_ref(item: ItemId) -> v1::ItemRef {
     }
 }
 
-/// From the wire; `None` when the id has not 16 octets.
+/// Parses an item ID from its wire form. Returns `None` if the message ID is not 16 bytes long.
 pub fn item_id(item: &v1::ItemRef) -> Option<ItemId> {
     Some(ItemId {
         message: proto::ulid(&item.message)?,
@@ -428,7 +436,7 @@ pub fn item_id(item: &v1::ItemRef) -> Option<ItemId> {
     })
 }
 
-/// Whether an item is Leased by this very grant.
+/// Whether an item is leased under this token.
 pub(super) fn is_granted(state: &ItemState, token: LeaseToken) -> bool {
     matches!(state, ItemState::Leased { token: t, .. } if *t == token)
 }

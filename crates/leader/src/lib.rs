@@ -1,10 +1,11 @@
-//! Requests become commands: what a leader decides before the log.
+//! A shard leader's decision logic, which turns requests into log commands.
 //!
-//! A [`Leader`] exists for each shard that this node leads, and only for the term that it leads in. It answers from
-//! applied rows and from what it has itself proposed; whatever needs time, policy or chance is decided here and
-//! written into the command. It does no I/O: what it wants done lies in [`LeaderOutput`] when a call returns.
+//! A [`Leader`] exists for each shard that this node leads, for one term. It answers from applied
+//! rows and its own proposals. Anything that depends on time, policy or randomness is decided here
+//! and written into the command. It does no I/O; each call leaves its output in [`LeaderOutput`].
 //!
-//! Before it has applied an entry of its own term it does not know what its predecessor left, and answers Busy.
+//! Until it has applied an entry of its own term, its rows may be incomplete, so it answers
+//! `UnresponsiveReviewer`.
 
 mod admin;
 mod append;
@@ -77,28 +78,29 @@ use waiter::Waiter;
 use replica::node::{Ack, Proposal};
 use replica::wire::log::encode_with_offset;
 
-/// How a leader decides, from settings.
+/// The configurable policy for a leader's decisions.
 #[derive(Clone, Debug)]
 pub struct Policy {
     /// When deferred mail is due again, and when it is given up.
     pub retry: queue::retry::Policy,
-    /// What people are told.
+    /// Settings for composing DSNs.
     pub reports: Arc<ReportSettings>,
 }
 
-/// Keepalives, and settles that something waits for, gather this long before they become an entry: long enough that a busy shard writes
-/// few entries, short beside a round trip to another machine.
+/// How long keepalives and urgent settles are batched before they are proposed. Long enough that a
+/// busy shard writes few entries, and short compared to a network round trip.
 pub const BATCH_WINDOW: Duration = Duration::from_millis(2);
 
-/// A settle that nothing waits for goes with its shard's next append, in the same write and the same frames, or else after this time.
-/// It stays short: if this leader and the delivery node's journal are both lost meanwhile, the item is delivered twice.
+/// Maximum delay of a non-urgent settle, which otherwise shares a write with the shard's next
+/// append. Kept short: if this leader and the delivery node's journal are both lost meanwhile, the
+/// item is delivered twice.
 pub const SETTLE_WAIT: Duration = Duration::from_millis(25);
 
-/// What the leader keeps of a lease session beside its row.
+/// The leader's in-memory liveness state for a lease session.
 struct Liveness {
-    /// Of the last applied keepalive, or the beginning of this leader.
+    /// Time of the last applied keepalive, or of this leader's start.
     last_keepalive: Instant,
-    /// An ExpireSession is on its way.
+    /// Whether an ExpireSession has been proposed.
     ending: bool,
 }
 
@@ -108,14 +110,14 @@ pub struct Leader {
     pub group: u32,
     /// The shard.
     pub shard: u32,
-    /// Its term.
+    /// The Raft term.
     pub term: u64,
-    /// The last entry that its rows have.
+    /// Index of the last applied entry.
     applied: u64,
     ready: bool,
     awaits_policy: bool,
     clock: ClusterClock,
-    /// After a gap that did not count: the next item to make due.
+    /// The next item to make due after an outage that cluster time did not count.
     retry_from: Option<ItemId>,
     policy: Policy,
     rng: SmallRng,
@@ -130,20 +132,21 @@ pub struct Leader {
     settle_data: Vec<Bytes>,
     probed_at: HashMap<ItemId, Instant>,
     timers_busy: HashSet<ItemId>,
-    /// More timers were due than are worked on at once.
+    /// Whether more timers were due than can be processed at once.
     timers_left: bool,
-    /// Where the next scan of timers goes on; `None`: at the first.
+    /// Where the next timer scan resumes. `None` starts at the beginning.
     timers_from: Option<queue::TimerKey>,
     availability: DeliveryAvailability,
-    /// Leased items that a person or their delivery node wants tried now: when the attempt that runs reaches no host, another one follows at once.
+    /// Leased items for which an admin or their node requested an immediate retry. If the current
+    /// attempt reaches no host, another follows at once.
     retry_requested: HashSet<ItemId>,
-    /// Grants that are on their way back, because their bodies cannot be read: they are not handed out again meanwhile.
+    /// Leases being revoked because their bodies are unreadable. They are not sent again meanwhile.
     taken_back: HashSet<(ItemId, queue::LeaseToken)>,
-    /// Those of them whose entry came to nothing.
+    /// Revocations whose proposal failed and must be retried.
     to_take_back: Vec<queue::SettleItem>,
     next_timer_scan: Instant,
     window_since: Option<Instant>,
-    /// When the gathered settles become an entry at the latest.
+    /// Deadline for proposing the batched settles.
     settles_due: Option<Instant>,
     slow_cursor: Option<(LeaseSessionId, ItemId)>,
     grants: CreditLedger,
@@ -152,26 +155,28 @@ pub struct Leader {
     depth: depth::DepthGauges,
 }
 
-/// What a leader is made from.
+/// The parameters for creating a leader.
 pub struct LeaderConfig {
     /// The Raft group.
     pub group: u32,
-    /// The term that it leads in.
+    /// The Raft term.
     pub term: u64,
-    /// How it decides.
+    /// The retry and DSN policy.
     pub policy: Policy,
-    /// The last entry that its rows have.
+    /// Index of the last applied entry.
     pub applied: u64,
-    /// The policy is not known yet: it decides nothing before [`Leader::policy_ready`].
+    /// Whether the policy is still unknown. If so, the leader decides nothing before
+    /// [`Leader::policy_ready`].
     pub awaits_policy: bool,
-    /// Chance: jitter and ids of reports.
+    /// Random seed for jitter and DSN IDs.
     pub seed: u64,
-    /// Tickets are unique within the process.
+    /// Counter for proposal tickets, which are unique within the process.
     pub tickets: Arc<std::sync::atomic::AtomicU64>,
 }
 
 impl Leader {
-    /// A leader that was elected just now. `own_ms` and `others`: wall clocks of this node and of the other voters.
+    /// Creates a newly elected leader. `own_ms` and `others` are the wall clocks of this node and
+    /// of the other voters.
     pub fn elected(config: LeaderConfig, own_ms: u64, others: &[u64], now: Instant) -> Leader {
         let shard = config.group.saturating_sub(1);
         Leader {
@@ -215,23 +220,23 @@ impl Leader {
         }
     }
 
-    /// Whether it has applied an entry of its own term.
+    /// Whether the leader has applied an entry of its own term.
     pub fn is_ready(&self) -> bool {
         self.ready
     }
 
-    /// Decides by these retry times from now on.
+    /// Replaces the retry policy.
     pub fn set_retry(&mut self, retry: queue::retry::Policy) {
         self.policy.retry = retry;
     }
 
-    /// People are told so from now on.
+    /// Replaces the DSN settings.
     pub fn set_report_settings(&mut self, reports: Arc<ReportSettings>) {
         self.policy.reports = reports;
     }
 
-    /// Whether somebody knows of an entry that this leader's rows lack. Then another one leads, and this one has not heard of it: what
-    /// it does not find may well exist.
+    /// Whether a caller has seen an entry at `index` that this leader has not applied. If so, this
+    /// leader was deposed without knowing, and its rows may be stale.
     pub fn is_behind(&self, index: u64) -> bool {
         index > self.applied && !planted(Bug::TrustsOldRows)
     }
@@ -241,7 +246,8 @@ impl Leader {
         self.clock.now(now)
     }
 
-    /// The policy is known, or nobody will tell it. `applied`: the term of the last entry that was applied.
+    /// Stops waiting for the policy, because it is known or will not arrive. `applied` is the term
+    /// of the last applied entry.
     pub fn policy_ready(&mut self, applied: u64, cx: &mut LeaderContext<'_, impl ShardRows>) {
         self.awaits_policy = false;
         if applied == self.term && !self.ready {
@@ -249,7 +255,7 @@ impl Leader {
         }
     }
 
-    /// The first entry of its own term was applied: the rows are whole.
+    /// Starts serving once the first entry of this term is applied and the rows are complete.
     pub fn begin(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         self.ready = true;
         self.resume_clock(cx);
@@ -275,8 +281,8 @@ impl Leader {
             .fetch_add(1, std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Puts a command into `out` as a proposal that is answered when it is applied. Bodies wait for others to share
-    /// their entry's batch; whatever else is decided goes out at once.
+    /// Adds a proposal to `out` that is answered when applied. Entries with bodies wait to be
+    /// batched; all others are urgent.
     fn propose<R>(
         &mut self,
         command: Command,
@@ -298,7 +304,7 @@ impl Leader {
         });
     }
 
-    /// A proposal that has no known index.
+    /// Fails a proposal that was not assigned a known log index.
     pub fn fail_proposal(
         &mut self,
         ticket: Ticket,
@@ -311,7 +317,8 @@ impl Leader {
         }
     }
 
-    /// Leadership is over: all that waits has an unknown fate, and the clients ask the next leader.
+    /// Ends leadership. Pending proposals have an unknown outcome, and clients retry at the next
+    /// leader.
     pub fn step_down(
         mut self,
         leader_address: &str,
@@ -340,12 +347,12 @@ impl Leader {
         }));
     }
 
-    /// Something of the next window is there.
+    /// Starts the batching window if it is not already open.
     fn open_window(&mut self, now: Instant) {
         self.window_since.get_or_insert(now);
     }
 
-    /// When [`Leader::run`] has something to do without any event.
+    /// Returns when [`Leader::run`] must next be called if no event arrives.
     pub fn next_wake(&mut self, streams: &Streams, now: Instant) -> Instant {
         if !self.ready {
             return now + READY_POLL_INTERVAL;
@@ -361,14 +368,14 @@ impl Leader {
         };
         if let Some(due) = due {
             let left = Duration::from_millis(due.0.saturating_sub(self.time(now).0));
-            // A due time may be as far as a clock can tell; nobody sleeps that long.
+            // A due time can be arbitrarily far away, so cap the sleep.
             wake = wake.min(now + left.min(TIMER_SCAN_INTERVAL));
         }
         wake
     }
 
-    /// What is done after each burst of events and at [`Leader::next_wake`]: grants, the window's entry, settles,
-    /// chunks, expiry of lease sessions, notices and expiries of items.
+    /// Does pending work: grants, keepalives, settles, chunks, session expiry, delay notifications
+    /// and item expiry. Call after each burst of events and at [`Leader::next_wake`].
     pub fn run(&mut self, environment: Environment, cx: &mut LeaderContext<'_, impl ShardRows>) {
         if !self.ready {
             return;
@@ -411,8 +418,8 @@ impl Leader {
         }
     }
 
-    /// What an applied entry did, to whoever waited for it and to the scheduler. `index` and `term` are the entry's;
-    /// `ticket`: this node proposed it.
+    /// Passes an applied entry's effects to the scheduler and to its waiter. `index` and `term` are
+    /// the entry's. `ticket` is set if this node proposed it.
     pub fn applied(
         &mut self,
         (index, term): (u64, u64),
@@ -493,11 +500,12 @@ impl Leader {
     }
 }
 
-/// How often a leader that may not begin yet is looked at: what it waits for may come without an event.
+/// Poll interval for a leader that is not ready, since it may become ready without an event.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How often notices, expiries, uploads and lease sessions are looked at: none of them is needed to the second.
+/// How often delay notifications, expiries, uploads and lease sessions are checked. None needs
+/// sub-second precision.
 const TIMER_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Lease sessions of one shard that are looked at: a pool of delivery nodes is far smaller.
+/// Maximum lease sessions scanned per shard. Far more than any delivery pool has.
 const SESSIONS_MAX: usize = 10_000;

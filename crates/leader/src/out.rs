@@ -1,4 +1,4 @@
-//! What a leader wants done: values, which its driver carries to where they go. Nothing here knows a channel.
+//! A leader's output as plain values, which the driver routes. No channels are involved.
 
 use proto::v1;
 use proto::v1::lease_event::What;
@@ -8,31 +8,31 @@ use replica::node::Proposal;
 use super::PendingHeaderRead;
 use crate::{BodyPiece, Outgoing, RequestId, StreamId, Ticket};
 
-/// What a leader wants done.
+/// The proposals, reads, responses and events that a leader asks its driver to carry out.
 #[derive(Default)]
 pub struct LeaderOutput {
-    /// To be proposed, in order.
+    /// Entries to propose, in order.
     pub proposals: Vec<Proposal>,
-    /// The requests whose proposals are answered at commit, which needs no word of the leader's.
+    /// Requests to answer when their proposal commits, without involving the leader.
     pub at_commit: Vec<(Ticket, RequestId)>,
-    /// Header blocks to be read; the work goes on when they are there.
+    /// Header blocks to read. The pending work resumes when they arrive.
     pub reads: Vec<(PendingHeaderRead, Vec<BodyPiece>)>,
-    /// Requests that come to their end. What an answer promises is committed when it stands here.
+    /// Responses to send. Whatever a response promises is already committed.
     pub answers: Vec<(RequestId, Answer)>,
-    /// What delivery nodes hear on their Lease streams, in order.
+    /// Events to send on delivery nodes' Lease streams, in order.
     pub events: Vec<(StreamId, Outgoing)>,
 }
 
 /// The answer to a request.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Answer {
-    /// To one of an Append stream, with the address of another leader where one is known.
+    /// Response on an Append stream, with the new leader's address if known.
     Append(AppendOutcome, String),
-    /// The same, of a Settle stream.
+    /// Response on a Settle stream, with the new leader's address if known.
     Settle(SettleOutcome, String),
-    /// To a person.
+    /// Response to an admin action.
     Act(v1::ActResponse),
-    /// To a write of records.
+    /// Response to a record write.
     Records(v1::WriteRecordsResponse),
 }
 
@@ -47,7 +47,7 @@ impl LeaderOutput {
         self.answers.push((request, answer));
     }
 
-    /// An event of a shard for a Lease stream.
+    /// Queues a shard's event for a Lease stream.
     pub fn event(&mut self, stream: StreamId, shard: u32, what: What) {
         let event = v1::LeaseEvent {
             shard,

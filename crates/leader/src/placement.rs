@@ -1,5 +1,6 @@
-//! What the control group's leader sees of the nodes, and where it moves groups to; and what a node makes of what it is
-//! told. Without threads, clock or I/O: `runtime/control` and `runtime/state/placed` drive it, and so does the simulator.
+//! The placement controller. The control group's leader observes nodes and moves replicas, and each
+//! node acts on the resulting orders. Uses no threads, clock or I/O; driven by `runtime/control`,
+//! `runtime/state/placed` and the simulator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,79 +16,81 @@ use replica::wire::members::from_row;
 
 use crate::GroupOrder;
 
-/// Groups that change their members at once. Each move copies a replica: more of them at once would only make each slower,
-/// and the mail that passes meanwhile.
+/// Maximum groups changing membership at once. Each move copies a replica, so more would slow both
+/// the moves and mail.
 const CONCURRENT_MOVES_MAX: usize = 4;
-/// A new leader looks so long before it moves anything: every node reports twice in that time.
+/// How long a new leader observes before moving anything. Every node reports twice in this time.
 const WARM_UP: Duration = Duration::from_secs(2);
-/// What a node said counts for so long.
+/// How long a node's report stays valid.
 const REPORT_TTL: Duration = Duration::from_secs(3);
-/// A node that says nothing for so long is given no replicas. It keeps those it has until somebody removes it.
+/// A node that is silent this long gets no new replicas. It keeps its existing ones until it is
+/// removed.
 pub const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
-/// A replica on its way to a node that has been silent for so long goes elsewhere: longer than a restart takes, and short
-/// beside the copying that begins anew.
+/// A move to a node that is silent this long is redirected. Longer than a restart, and short
+/// compared to copying the replica again.
 const TARGET_LOST: Duration = Duration::from_secs(60);
-/// Members must be as they shall be for so long before replicas that are no members are destroyed: every voter has heard of
-/// the commit by then, so that none still needs the vote of one that left.
+/// How long membership must match the placement before removed replicas are destroyed. By then
+/// every voter knows of the commit and needs no vote from a departed one.
 const SETTLED_AFTER: Duration = Duration::from_millis(1_500);
-/// A removed node that says nothing is forgotten after this: its disk is lost, or it was stopped.
+/// A removed node that is silent this long is forgotten. Its disk is lost or it was stopped.
 const GONE_AFTER: Duration = Duration::from_secs(5);
-/// A node that was forgotten is told so for this long.
+/// How long a forgotten node keeps being notified of its removal.
 const REMOVAL_NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
-/// What was proposed, so that it is not proposed twice at once.
+/// Identifies a pending proposal, to avoid proposing it twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ProposalKind {
-    /// The cluster itself.
+    /// Creates the cluster.
     Create,
-    /// The version of the state machine.
+    /// Raises the state machine version.
     Version,
-    /// A digest of what is here.
+    /// Requests a digest for comparing replicas.
     Digest,
-    /// What a node says of itself.
+    /// Records a node's announcement.
     Announce(u64),
-    /// Where a group shall be.
+    /// Sets a group's placement.
     Place(u32),
-    /// A removed node that holds nothing any more.
+    /// Forgets a removed node that has no replicas left.
     Forget(u64),
-    /// A node that may lead again.
+    /// Ends a node's leadership pause.
     EndRest(u64),
 }
 
-/// What was heard of a node.
+/// The last report received from a node.
 pub struct NodeReport {
-    /// When it last answered.
+    /// When the report arrived.
     pub at: Instant,
-    /// What it said.
+    /// The report.
     pub report: v1::SteerReport,
 }
 
-/// Where a group is on its way from and to.
+/// The state of a group's ongoing membership change.
 struct MoveInProgress {
     /// Nodes that vote now.
     voters: BTreeSet<u64>,
-    /// Nodes that shall vote and do not yet.
+    /// Nodes that are to become voters.
     targets: Vec<u64>,
 }
 
-/// What the leader of the control group sees. All of it is gone with the leader: the next one looks for itself.
+/// Observes nodes and plans replica moves on the control group's leader. The state is not
+/// persisted; a new leader starts over.
 pub struct PlacementController {
-    /// Since when it looks.
+    /// When observation started.
     since: Instant,
-    /// What each node said last.
+    /// Each node's last report.
     pub last_report: BTreeMap<u64, NodeReport>,
-    /// Why a node was not reached, or does not listen.
+    /// Why a node was unreachable or rejected the request.
     pub errors: BTreeMap<u64, String>,
-    /// (version, since when) of placements that the members agree with.
+    /// For groups whose members match their placement: its version, and since when.
     agree: BTreeMap<u32, (u64, Instant)>,
-    /// Versions that were seen to be settled: that is never undone.
+    /// The placement version seen as settled, per group. Never reverted.
     settled: BTreeMap<u32, u64>,
-    /// Nodes that were forgotten: their addresses, and when.
+    /// Recently forgotten nodes, with their address and the time.
     forgotten: BTreeMap<u64, (String, Instant)>,
 }
 
 impl PlacementController {
-    /// One that begins to look now.
+    /// Creates a controller that starts observing at `now`.
     pub fn new(now: Instant) -> PlacementController {
         PlacementController {
             since: now,
@@ -99,7 +102,7 @@ impl PlacementController {
         }
     }
 
-    /// A node answered, or did not.
+    /// Records a node's report, or the error from contacting it.
     pub fn record_report(
         &mut self,
         node: u64,
@@ -122,7 +125,7 @@ impl PlacementController {
         }
     }
 
-    /// What nodes say of themselves.
+    /// Returns each node's self-reported details.
     pub fn rows(&self) -> BTreeMap<u64, NodeRow> {
         let rows = self
             .last_report
@@ -131,8 +134,8 @@ impl PlacementController {
         rows.filter_map(|row| node_from_wire(row).ok()).collect()
     }
 
-    /// The newest version of the state machine that every queue, edge and delivery node knows, and some of those that know less than
-    /// `own`.
+    /// Returns the newest state machine version that all queue, edge and delivery nodes support,
+    /// and some of the nodes that are behind `own`.
     pub fn known_versions(
         &self,
         state: &ControlState,
@@ -165,7 +168,7 @@ impl PlacementController {
         (all, behind)
     }
 
-    /// What the leader of a group says of it: the one of the highest term, if it is no old news.
+    /// Returns the node and recent report of a group's leader, choosing the highest term.
     pub fn leader_of(&self, group: u32, now: Instant) -> Option<(u64, &v1::ReplicaReport)> {
         let fresh = self
             .last_report
@@ -182,18 +185,19 @@ impl PlacementController {
         leaders.max_by_key(|(_, replica)| replica.term)
     }
 
-    /// It has looked for long enough to know who answers. Until then silence means nothing.
+    /// Whether the controller has observed long enough to treat silence as meaningful.
     pub fn is_warmed_up(&self, now: Instant) -> bool {
         now >= self.since + WARM_UP
     }
 
-    /// How long nothing was heard of a node; `None`: never.
+    /// Returns the time since a node's last report, or `None` if it never reported.
     pub fn silence(&self, node: u64, now: Instant) -> Option<Duration> {
         let last_report = self.last_report.get(&node)?;
         Some(now.saturating_duration_since(last_report.at))
     }
 
-    /// How long a node has been silent at least: a leader that never heard of it knows only since when it looks.
+    /// Returns a lower bound on how long a node has been silent. If it never reported, this is the
+    /// time since observation started.
     pub fn silent_for(&self, node: u64, now: Instant) -> Duration {
         let looked = now.saturating_duration_since(self.since);
         self.silence(node, now).unwrap_or(looked)
@@ -204,7 +208,7 @@ impl PlacementController {
             .is_some_and(|silence| silence < UNRESPONSIVE_AFTER)
     }
 
-    /// Looks which groups are where they shall be.
+    /// Updates which groups have settled on their placement.
     pub fn update_settled(&mut self, state: &ControlState, now: Instant) {
         for (id, placement) in &state.groups {
             if self.is_settled(*id, placement) {
@@ -236,8 +240,8 @@ impl PlacementController {
         self.settled.get(&group) == Some(&placement.version)
     }
 
-    /// The nodes that vote in a group now, and those that its replicas are on their way to, by the word of its leader;
-    /// `None`: nobody leads it now.
+    /// Returns a group's current voters and move targets as reported by its leader, or `None` if it
+    /// has no leader.
     fn move_in_progress(
         &self,
         group: u32,
@@ -256,7 +260,7 @@ impl PlacementController {
         })
     }
 
-    /// On its way to a node that is to leave meanwhile, or that died: it turns round.
+    /// Whether a move must be reverted because a target is leaving or dead.
     fn is_target_lost(&self, way: &MoveInProgress, map: &PlacementMap, now: Instant) -> bool {
         way.targets.iter().any(|node| {
             self.silent_for(*node, now) >= TARGET_LOST
@@ -264,14 +268,14 @@ impl PlacementController {
         })
     }
 
-    /// It answers, and its disk has room for a copy.
+    /// Whether a node is responsive and has disk space for a replica.
     fn accepts_replicas(&self, node: u64, now: Instant) -> bool {
         let full = |last_report: &NodeReport| last_report.report.full;
         self.is_responsive(node, now) && !self.last_report.get(&node).is_some_and(full)
     }
 
-    /// The next moves, and what else follows from what is seen. `pending`: what was proposed already. `wall_ms`: the wall
-    /// clock, milliseconds since 1970.
+    /// Returns the next commands to propose. `pending` tells which are already proposed. `wall_ms`
+    /// is the wall clock in ms since the Unix epoch.
     pub fn moves(
         &mut self,
         state: &ControlState,
@@ -289,8 +293,8 @@ impl PlacementController {
             node.accepts_replicas = self.accepts_replicas(*id, now);
         }
         let mut busy: BTreeSet<u32> = BTreeSet::new();
-        // Only what copies now counts against [`CONCURRENT_MOVES_MAX`]: a group without a leader or with a dead target would
-        // otherwise keep all others from being repaired.
+        // Only active copies count against [`CONCURRENT_MOVES_MAX`]. Otherwise a group with no
+        // leader or a dead target would block all other repairs.
         let mut moving = 0;
         let mut moved = BTreeSet::new();
         for (id, placement) in &state.groups {
@@ -303,7 +307,7 @@ impl PlacementController {
                 && let Some(way) = &way
                 && self.is_target_lost(way, &map, now)
             {
-                // Back to what it is; from there the planner finds another way.
+                // Revert to the current voters, from which the planner finds another move.
                 if let Some(group) = map.groups.get_mut(id) {
                     group.voters = way.voters.clone();
                 }
@@ -330,7 +334,8 @@ impl PlacementController {
         commands
     }
 
-    /// The moved ones as they shall be, and of the others those that another node should lead.
+    /// Builds placement commands for the moved groups, and for idle groups whose preferred leader
+    /// changed.
     fn places(
         &self,
         state: &ControlState,
@@ -360,7 +365,7 @@ impl PlacementController {
             .collect()
     }
 
-    /// Removed nodes that hold nothing any more.
+    /// Builds commands to forget removed nodes that have no replicas left.
     fn forget(
         &mut self,
         state: &ControlState,
@@ -397,7 +402,7 @@ impl PlacementController {
         gone.into_iter().map(forget).collect()
     }
 
-    /// Who was asked to rest, and started anew or rested enough.
+    /// Builds commands to end leadership pauses that have expired or whose node restarted.
     fn end_leadership_pauses(
         &self,
         state: &ControlState,
@@ -418,8 +423,9 @@ impl PlacementController {
         .collect()
     }
 
-    /// What every node is told from now on, without sender and receiver, and whom: nodes that are gone since moments too,
-    /// so that they hear it. `None`: there is no cluster yet.
+    /// Returns the request to send to every node, without sender and receiver set, and the
+    /// addresses. Includes recently forgotten nodes, so they learn of their removal. `None` if the
+    /// cluster does not exist yet.
     pub fn orders(
         &mut self,
         state: &ControlState,
@@ -461,7 +467,7 @@ impl PlacementController {
     }
 }
 
-/// Whether a group's leader has exactly the members that the placement names, and is not on the way anywhere.
+/// Whether a group's leader reports exactly the placement's members, with no change in progress.
 fn matches_placement(replica: &v1::ReplicaReport, placement: &Placement) -> bool {
     let members = replica.members.clone().map(from_row).unwrap_or_default();
     let voters: BTreeSet<u64> = members.voters.into_iter().collect();
@@ -471,28 +477,30 @@ fn matches_placement(replica: &v1::ReplicaReport, placement: &Placement) -> bool
         && members.learners_next.is_empty()
 }
 
-/// What a node does about one of its groups.
+/// An action a node takes on its replica of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReplicaChange {
     /// Make an empty replica with this peer id.
     Create(u64),
-    /// Give this replica up.
+    /// Destroy the replica with this peer ID.
     Destroy(u64),
 }
 
 /// A replica that a node has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HostedReplica {
-    /// Its Raft peer id.
+    /// The replica's Raft peer ID.
     pub peer: u64,
-    /// The version of the placement that it was made for: an order from before it knows nothing of it. Durable.
+    /// The placement version for which the replica was created. Older orders do not apply to it.
+    /// Persisted.
     pub created_at_version: u64,
-    /// It is on its way out.
+    /// Whether the replica is being destroyed.
     pub leaving: bool,
 }
 
-/// What a node makes of an order, which may come late, twice, and from a leader of yesterday. `gone`: the replicas that it
-/// had, as the log calls them: an order from before one was given up must not bring it back.
+/// Decides how a node acts on a placement order, which may be late, duplicated or from a former
+/// leader. `gone` holds the storage IDs of destroyed replicas, so that an old order cannot recreate
+/// one.
 pub fn replica_change(
     own: u64,
     order: &GroupOrder,
@@ -511,7 +519,7 @@ pub fn replica_change(
     }
     let out = match wanted {
         None => order.settled,
-        // A second peer is given only when the first one is out for good.
+        // A new peer ID is assigned only after the old peer has been removed for good.
         Some(wanted) => hosted.peer < wanted,
     };
     out.then_some(ReplicaChange::Destroy(hosted.peer))

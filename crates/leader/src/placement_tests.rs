@@ -1,4 +1,4 @@
-//! What the control group's leader decides from what it hears, and what a node makes of an order.
+//! Tests the placement controller's decisions and how nodes act on placement orders.
 
 #![expect(
     clippy::disallowed_methods,
@@ -68,7 +68,8 @@ fn replica_is_destroyed_only_by_a_newer_settled_order() {
     assert_eq!(before_it_went, Some(ReplicaChange::Destroy(first)));
 }
 
-/// Five nodes that hold four shards and the control group, three copies each, and a sixth that was added.
+/// Five nodes that hold four shards and the control group, three copies each, and a sixth that was
+/// added.
 fn state() -> ControlState {
     let mut state = ControlState::default();
     let cluster = queue::control::Cluster {
@@ -100,7 +101,8 @@ fn state() -> ControlState {
     state
 }
 
-/// Each group is led by the node that should, with the members of the placement.
+/// Builds a node's report in which it leads its assigned groups, with members that match the
+/// placement.
 fn report(state: &ControlState, node: u64) -> Box<v1::SteerReport> {
     let led = state.groups.iter().filter(|(_, p)| p.leader == node);
     let replicas = led.map(|(id, placement)| v1::ReplicaReport {
@@ -119,7 +121,8 @@ fn report(state: &ControlState, node: u64) -> Box<v1::SteerReport> {
     })
 }
 
-/// Listens to `responsive` for so long, and says what is moved where then: (group, nodes).
+/// Feeds in reports from the `responsive` nodes for `seconds`, then returns the proposed voters by
+/// group.
 fn moves(
     controller: &mut PlacementController,
     state: &ControlState,
@@ -145,7 +148,7 @@ fn moves(
     places.collect()
 }
 
-/// The emptiest node was down: every group waited for it, and a node that was to leave never could.
+/// If the emptiest node is down, groups must not wait for it, or a leaving node could never leave.
 #[test]
 fn unresponsive_node_is_skipped_when_draining_another() {
     let mut state = state();
@@ -187,7 +190,7 @@ fn a_node_without_room_is_given_nothing() {
     }
 }
 
-/// Four groups without a leader, or on their way to a dead node, kept all other repairs waiting.
+/// Groups with no leader or a dead target must not block other repairs.
 #[test]
 fn move_to_dead_target_is_reverted_without_blocking_others() {
     let mut state = state();
@@ -212,7 +215,7 @@ fn move_to_dead_target_is_reverted_without_blocking_others() {
     };
     let under_way = on_six(&state);
     assert!(!under_way.is_empty(), "the new node is given some");
-    // It dies before it has any; the leaders go on saying that their members are the former ones.
+    // The new node dies before it has a replica. The leaders keep reporting the former members.
     let former = self::state();
     let later = since + Duration::from_secs(5);
     let mut turned = BTreeSet::new();

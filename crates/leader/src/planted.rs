@@ -1,48 +1,49 @@
-//! Bugs of a leader's decisions that the simulator must find. They exist only behind the feature `planted-bugs`; without it,
-//! asking for one is a constant `false`.
+//! Injected leader bugs that the simulator must detect. Without the `planted-bugs` feature every
+//! check is a constant `false`.
 
-/// A bug of a leader.
+/// A bug that can be injected into a leader.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Mutation {
-    /// A grant is handed out when it is proposed.
+    /// A leased item is sent when its grant is proposed, before it is applied.
     HandOutEarly,
     /// Lease sessions end before their nodes fence themselves.
     SessionsShort,
-    /// The version of the state machine is raised without looking at what the others know.
+    /// The state machine version is raised without checking what other nodes support.
     VersionEarly,
-    /// What is due or expires in three seconds is taken to be due or expired.
+    /// Items are treated as due or expired three seconds early.
     Hasty,
     /// A failure under an old token is not refused before the log.
     PassesStale,
-    /// A lease session on a new stream is not given what its node does not list.
+    /// A reattached lease session is not resent the items that its node did not list.
     ReattachSilent,
     /// The credit of a grant that was not made is not given back.
     CreditForgotten,
-    /// A settle is answered when it is proposed.
+    /// A settle is acknowledged when proposed, before it is applied.
     SettledEarly,
-    /// A message is answered when it is proposed.
+    /// A message is acknowledged when proposed, before it is committed.
     AnsweredEarly,
-    /// A keepalive is answered when it comes.
+    /// A keepalive is acknowledged on arrival, before it is applied.
     KeptAliveEarly,
     /// An item is handed out to every node.
     HandedToAll,
-    /// A leader decides when it has applied any entry, and not one of its own term.
+    /// A leader starts deciding after applying any entry, not only one of its own term.
     DecidesEarly,
-    /// An item fails without a report.
+    /// An item fails without a bounce.
     FailsSilently,
-    /// An item whose body could not be read for one handout is taken back, though another handout brought it to its node.
+    /// A lease is revoked after a failed body read, although another handout delivered the item to
+    /// its node.
     TakesBackBlindly,
-    /// A leader that was replaced, and does not know it, says of items that it never heard of that they are over.
+    /// A deposed leader with stale rows reports unknown items as finished.
     TrustsOldRows,
-    /// The head of a message whose content came in chunks is taken for all of it.
+    /// The head of a chunked message is treated as its whole body.
     HeadForBody,
-    /// Of several recipients that failed a report names the first.
+    /// A bounce lists only the first of several failed recipients.
     NamesOne,
-    /// An append of version 4 is taken before that version is in force.
+    /// A version 4 append is accepted before that version is active.
     AppendsEarly,
-    /// A delivery node that does not know the version in force gets a lease session.
+    /// A delivery node that does not support the active version gets a lease session.
     OldNodeServed,
-    /// A new version does not wait for its hour.
+    /// A new version skips its one-hour wait.
     UpgradeSkipsWait,
     /// A new version comes into force while it is held.
     UpgradeIgnoresHold,
@@ -56,17 +57,17 @@ pub enum Mutation {
     HeadNotHandedOut,
     /// A handout names the message's owner instead of the item's.
     OwnerOfMessage,
-    /// A report belongs to the message's owner instead of its recipients' owner.
+    /// A DSN belongs to the message's owner instead of its recipients' owner.
     ReportOfFirstOwner,
     /// A handout lacks RET and ENVID.
     MessageDsnDropped,
     /// A handout lacks NOTIFY and ORCPT.
     RecipientDsnDropped,
-    /// A report does not quote ENVID.
+    /// A DSN omits ENVID.
     EnvidIgnored,
-    /// A report does not quote ORCPT.
+    /// A DSN omits ORCPT.
     OrcptIgnored,
-    /// A report lacks the content despite RET=FULL.
+    /// A DSN lacks the content despite RET=FULL.
     RetIgnored,
     /// A new version still waits after the upgrade is finished.
     UpgradeIgnoresFinish,
@@ -95,7 +96,7 @@ mod cell {
         static APPLIED: Cell<u64> = const { Cell::new(0) };
     }
 
-    /// Plants a bug in the leaders that this thread runs from now on, or none.
+    /// Injects a bug into the leaders that this thread runs from now on. `None` removes it.
     pub fn plant(mutation: Option<Mutation>) {
         PLANTED.set(mutation);
         APPLIED.set(0);
@@ -105,7 +106,7 @@ mod cell {
         PLANTED.get() == Some(mutation)
     }
 
-    /// An entry was applied: its grants tell its index.
+    /// Tracks the index of the last applied entry, using the tokens of its grants.
     pub(crate) fn follow(effects: &[Effect]) {
         let token = effects.iter().find_map(|effect| match effect {
             Effect::Granted { token, .. } => Some(token.0),
@@ -114,7 +115,7 @@ mod cell {
         APPLIED.set(token.unwrap_or(APPLIED.get() + 1));
     }
 
-    /// The token that a grant will probably have, with so many entries on their way.
+    /// Predicts a grant's token, given the number of entries in flight.
     pub(crate) fn guess(under_way: usize) -> LeaseToken {
         LeaseToken(APPLIED.get() + under_way as u64)
     }

@@ -1,4 +1,4 @@
-//! Record writes become entries, and expired records are removed.
+//! Proposes record writes and the removal of expired records.
 
 use bytes::Bytes;
 use proto::v1::{self, WriteRecordsOutcome as Outcome};
@@ -11,8 +11,9 @@ use super::{Answer, Leader, LeaderContext, ShardRows};
 use crate::RequestId;
 
 impl Leader {
-    /// Proposes a checked batch. `full`: too many disks of the shard are full. Records can then still be deleted and replaced, so
-    /// that people can make room and webhooks keep their cursors.
+    /// Proposes a validated batch. `full` means too many of the shard's disks are full. Records can
+    /// then still be deleted and replaced, so that users can free space and webhooks keep their
+    /// cursors.
     pub fn write_records(
         &mut self,
         mut batch: RecordBatch,
@@ -64,7 +65,7 @@ impl Leader {
         None
     }
 
-    /// Every batch removes some expired records, also an empty one.
+    /// Proposes an empty batch if records have expired. Every batch removes some expired records.
     pub(super) fn expire_records(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let time = self.time(cx.now);
         if cx.rows.shard().records_due(time) && !planted(Bug::ExpiredRecordsStay) {
@@ -74,7 +75,7 @@ impl Leader {
     }
 }
 
-/// The answer to a batch whose entry was applied.
+/// Builds the response for an applied batch.
 pub(super) fn answer(shard: u32, effects: &[Effect]) -> Answer {
     let outcome = effects.iter().find_map(|effect| match effect {
         Effect::Records { outcome, .. } => Some(*outcome),

@@ -1,7 +1,8 @@
-//! Reports: composed by the leader, written into the entry that takes note of them.
+//! Composes DSNs. The leader writes each into the entry that records it.
 //!
-//! A report quotes the header block of its message. A young message's body is in the cache; an older one's header is
-//! read from the log first, by another thread, and the decision goes on when it is there ([`PendingHeaderRead`]).
+//! A DSN quotes the original message's header block. A recent body is in the cache. Otherwise
+//! another thread first reads the header from the log, and the decision resumes afterwards
+//! ([`PendingHeaderRead`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,27 +24,28 @@ use super::planted::{Mutation as Bug, planted};
 use super::{Leader, LeaderContext, ShardRows};
 use crate::{BodyPiece, RequestId};
 
-/// Octets of a header block that a report quotes at most.
+/// Maximum bytes of the original header block quoted in a DSN.
 pub const HEADER_BYTES_MAX: u64 = 64 * 1024;
 
-/// In a report's `meta`: before the id of the message that it is about.
+/// Prefix of the original message's ID in a DSN's `meta`.
 const ORIGINAL_ID_PREFIX: &str = "about=";
 
-/// The log says once what it costs to have no name.
+/// Whether the warning about a missing hostname has been logged.
 static HOSTNAME_WARNING_LOGGED: AtomicBool = AtomicBool::new(false);
 
 /// A decision that waits for a header block.
 pub enum PendingHeaderRead {
     /// A settle that fails recipients.
     Settle(Box<SettleItem>, RequestId),
-    /// A notice, or an expiry (`true`).
+    /// A delay notification, or an expiry if the flag is `true`.
     Timer(ItemId, bool),
-    /// A report on a message's recipients, or (`true`) on their delay.
+    /// A batched DSN about a message's ended recipients, or about delayed ones if the flag is
+    /// `true`.
     Report(Ulid, bool),
 }
 
 impl PendingHeaderRead {
-    /// The group that it belongs to.
+    /// Returns the Raft group of the message concerned.
     pub fn group(&self, shards: u32) -> u32 {
         let message = match self {
             PendingHeaderRead::Settle(item, _) => item.item.message,
@@ -54,14 +56,14 @@ impl PendingHeaderRead {
     }
 }
 
-/// A recipient that a sender hears of.
+/// A recipient to include in a DSN.
 #[derive(Clone, Debug)]
 pub(super) struct DsnRecipient {
     pub(super) address: String,
     pub(super) result: Option<RecipientResult>,
-    /// The address that the sender wrote to, with its type, as ORCPT said.
+    /// The original recipient address with its type, from ORCPT.
     pub(super) original: String,
-    /// When it was tried last, where that is known.
+    /// Time of the last attempt, if known.
     pub(super) attempt: Option<Timestamp>,
     /// The owner of its item, where that differs from the message's.
     pub(super) owner: Option<Arc<Owner>>,
@@ -90,7 +92,8 @@ impl DsnRecipient {
     }
 }
 
-/// Whether reports of its failure bring the whole message back: its sender wants that, and it is no longer than a header block may be.
+/// Whether a bounce includes the whole message. It does if the sender requested that and the
+/// message is within the header size limit.
 fn returns_whole(message: &Message) -> bool {
     let returned = message.dsn.as_ref().and_then(|dsn| dsn.returned);
     returned == Some(mail::ReturnContent::Whole)
@@ -98,21 +101,22 @@ fn returns_whole(message: &Message) -> bool {
         && !planted(Bug::RetIgnored)
 }
 
-/// Why there is a report.
+/// The reason for a DSN.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
-    /// The next hop refused, or the last deferral came too late.
+    /// The next hop rejected the recipient, or deferred it too late for a retry.
     Failed,
-    /// It expired without another attempt.
+    /// The message expired without another attempt.
     Expired,
-    /// It is late, and still being tried.
+    /// Delivery is delayed and still being retried.
     Delayed,
-    /// Another server has it, which will not tell more (RFC 3461 section 5.2.2).
+    /// The message was relayed to a server that will not send a DSN (RFC 3461 section 5.2.2).
     Relayed,
 }
 
 impl Leader {
-    /// Goes on with `pending` at once when the body is in the cache, else asks for its header block.
+    /// Continues `pending` immediately if the body is cached, and otherwise requests a read of the
+    /// header block.
     pub(super) fn with_header(
         &mut self,
         pending: PendingHeaderRead,
@@ -145,8 +149,9 @@ impl Leader {
         cx.out.reads.push((pending, pieces));
     }
 
-    /// The header block of a pending decision is there (empty: it could not be read, and the report goes without). A former leader
-    /// of this node may have asked for it; this one decides nothing before its rows are whole.
+    /// Resumes a pending decision with its header block. An empty header means the read failed, and
+    /// the DSN omits it. An earlier leader on this node may have requested the read, so nothing is
+    /// decided until this leader is ready.
     pub fn header_read(
         &mut self,
         pending: PendingHeaderRead,
@@ -171,7 +176,8 @@ impl Leader {
         }
     }
 
-    /// A report and its body. `None` when there is nobody to tell, or nothing.
+    /// Composes a DSN and its body. Returns `None` if no DSN may be sent or there are no
+    /// recipients.
     pub(super) fn compose(
         &mut self,
         about: Ulid,
@@ -185,7 +191,8 @@ impl Leader {
         if message.is_report {
             return None;
         }
-        // The tenant decides the report's route and key. A tenant that let the sender relay comes before one that only receives.
+        // The tenant determines the DSN's route and signing key. A tenant that let the sender relay
+        // is preferred over one that only receives.
         let relayed = recipients.iter().find(|told| told.has_principal(message));
         let chosen = relayed.or(recipients.first())?;
         let owner = chosen.owner.as_ref();
@@ -195,7 +202,7 @@ impl Leader {
         };
         let near @ [sender, recipient] =
             [domain_of(&message.return_path), domain_of(&chosen.address)];
-        // Who may relay does so for the sender's domain, anybody else's mail is taken for the recipient's.
+        // Relayed mail was accepted for the sender's domain, all other mail for the recipient's.
         let admitted = match relayed.is_none() {
             true => recipient,
             false => sender,
@@ -266,7 +273,7 @@ impl Leader {
             digest: Digest::compute(&body),
             head: None,
             header_size: composed.header_size as u32,
-            // What is not ASCII in it is the address that it goes to.
+            // The only non-ASCII part of a DSN is the address it is sent to.
             eight_bit: composed.smtputf8,
             smtputf8: composed.smtputf8,
             chunks: 0,
@@ -292,7 +299,7 @@ impl Leader {
     }
 }
 
-/// What stands behind the last `@`.
+/// Returns the part after the last `@`.
 fn domain_of(address: &str) -> &str {
     address.rsplit_once('@').map_or("", |(_, domain)| domain)
 }
@@ -307,7 +314,8 @@ fn warn_if_fallback_domain(from: DsnSenderDomain<'_>) {
     }
 }
 
-/// Logs a report that cannot be delivered: the sender of the mail is not told what became of it. `last`: what the next hop said now.
+/// Logs and counts an undeliverable DSN. The original sender never learns the outcome. `last` is
+/// the next hop's latest reply.
 pub(super) fn log_undeliverable_dsn(
     report: ItemId,
     message: &Message,
@@ -326,7 +334,8 @@ pub(super) fn log_undeliverable_dsn(
 }
 
 impl Reason {
-    /// The `kind` that the report is counted under. A failure is an expiry when none of its recipients was refused permanently.
+    /// Returns the `kind` metric label. A failure counts as an expiry if no recipient was rejected
+    /// permanently.
     fn label(self, recipients: &[DsnRecipient]) -> &'static str {
         let mut results = recipients.iter().filter_map(|told| told.result.as_ref());
         let refused = results.any(|result| result.verdict == Verdict::Failed);
@@ -345,8 +354,8 @@ fn reported(
     will_retry_until_millis: Option<u64>,
 ) -> ReportedRecipient<'_> {
     let result = recipient.result.as_ref();
-    // Who read "5.1.1" for a 450 that was repeated until the time was over would strike out a good address: only what was refused
-    // for good is of class 5 (RFC 3463 section 2).
+    // Use class 5 only for permanent rejections (RFC 3463 section 2). Reporting 5.1.1 for a 450
+    // that repeated until expiry would make senders remove a valid address.
     let refused = result.is_some_and(|r| r.verdict == Verdict::Failed);
     let enhanced_code = result
         .filter(|_| reason != Reason::Expired)
@@ -378,7 +387,8 @@ fn reported(
         reason: result
             .filter(|r| r.code == 0 && !r.text.is_empty())
             .map_or(words, |r| &*r.text),
-        // RFC 3464 2.3.5: who reported the status; a host that was only called did not.
+        // RFC 3464 2.3.5: name only a host that reported the status, not one that was merely
+        // dialed.
         remote_host: result
             .filter(|r| !r.never_reached || r.code > 0)
             .map(|r| &*r.remote_host)
@@ -450,7 +460,8 @@ mod tests {
         assert_eq!(Reason::Failed.label(&recipients), "failed");
     }
 
-    /// A 450 that was repeated until the time was over was told as 5.1.1, and good addresses were struck out for it.
+    /// A 450 that repeats until expiry must not be reported as 5.1.1, or senders remove valid
+    /// addresses.
     #[test]
     fn only_permanent_rejections_get_class_five() {
         let status = |verdict, enhanced: &str, reason| {
@@ -465,7 +476,7 @@ mod tests {
         assert_eq!(status(Verdict::Deferred, "4.1.1", Reason::Failed), "4.1.1");
         assert_eq!(status(Verdict::Deferred, "", Reason::Failed), "4.4.7");
         assert_eq!(status(Verdict::Deferred, "4.2.2", Reason::Expired), "4.4.7");
-        // A full mailbox is another reason to wait than a host that is away.
+        // A delay notification keeps the specific status, such as a full mailbox.
         assert_eq!(status(Verdict::Deferred, "4.2.2", Reason::Delayed), "4.2.2");
         // Some servers say 550 4.1.1.
         assert_eq!(status(Verdict::Failed, "4.1.1", Reason::Failed), "5.1.1");

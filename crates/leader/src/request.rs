@@ -1,4 +1,4 @@
-//! What a leader is asked and what it gives, between it and its driver.
+//! The request and output types exchanged between a leader and its driver.
 
 use bytes::Bytes;
 use proto::v1;
@@ -8,23 +8,23 @@ use queue::control::Placement;
 use replica::node::ProposalRejection;
 use replica::wire::log::{chunk_from_append, facts_from_append};
 
-/// A ticket names a proposal until its fate is known. Unique within a process.
+/// Identifies a proposal until its outcome is known. Unique within a process.
 pub type Ticket = u64;
 
-/// Names a request to a shard's leader until it is answered. Unique within a process.
+/// Identifies a request to a shard's leader until it is answered. Unique within a process.
 pub type RequestId = u64;
 
-/// Names a Lease stream within a process.
+/// Identifies a Lease stream within a process.
 pub type StreamId = u64;
 
-/// Why a proposal did not become an entry that this node knows of.
+/// Why a proposal failed or has an unknown outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProposalFailure {
     /// This node does not lead the group; nothing was written.
     NotLeader,
-    /// No room for more at the moment; nothing was written.
+    /// The group cannot take more proposals right now. Nothing was written.
     Busy,
-    /// Leadership was lost on the way: it may have been written.
+    /// Leadership was lost in flight. The entry may have been written.
     Unknown,
 }
 
@@ -53,29 +53,29 @@ impl ProposalFailure {
 pub enum AppendKind {
     /// A message; its body is here or came in chunks.
     Message {
-        /// Checked facts.
+        /// The validated envelope and metadata.
         facts: Box<MessageFacts>,
-        /// Empty when it came in chunks.
+        /// The body, unless it came in chunks.
         body: Bytes,
     },
-    /// A part of a big body.
+    /// A chunk of a large body.
     Chunk {
-        /// Of which message.
+        /// The message ID.
         message: mail::Ulid,
-        /// Position.
+        /// The chunk number.
         seq: u32,
-        /// Octets.
+        /// The chunk's bytes.
         data: Bytes,
     },
-    /// What came of this message is not wanted any more.
+    /// Discards the chunks uploaded for this message.
     Abandon(mail::Ulid),
 }
 
 impl AppendKind {
-    /// Checks what an edge sent.
+    /// Validates and converts an edge's request.
     ///
     /// # Errors
-    /// The request breaks the protocol; the text says how.
+    /// Describes how the request violates the protocol.
     pub fn from_wire(what: Option<What>) -> Result<AppendKind, String> {
         match what {
             Some(What::Append(append)) => {
@@ -97,96 +97,98 @@ impl AppendKind {
     }
 }
 
-/// Which of an item's handouts: a lease session is handed the same grant again on another stream, and by the next leader.
+/// Identifies one handout, a transmission of a leased item to its node. The same lease may be
+/// resent on another stream or by the next leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HandoutId {
-    /// The Lease stream that it goes out on.
+    /// The Lease stream used.
     pub stream: StreamId,
-    /// The leader's.
+    /// The leader's term.
     pub term: u64,
-    /// How often a lease session of the shard was bound to the stream before it.
+    /// How many times a lease session of the shard had attached to the stream.
     pub attachment: u64,
-    /// Why it is handed out.
+    /// Why the item is being sent.
     pub occasion: HandoutReason,
-    /// Its body could not be read a moment ago, and was looked up again.
+    /// Whether this is a retry after a failed body read.
     pub is_retry: bool,
-    /// Octets of credit that it takes of the stream.
+    /// Bytes charged to the stream's credit.
     pub bytes: u64,
 }
 
-/// Why an item is handed out.
+/// Why a leased item is sent to its delivery node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HandoutReason {
-    /// Its grant was applied.
+    /// The item's lease grant was applied.
     Granted,
-    /// Its node reattached and did not list it: a handout may have been on its way.
+    /// The node reattached without listing the item. An earlier handout may have been in flight.
     Unlisted,
 }
 
-/// What goes out on a Lease stream.
+/// A message to send on a Lease stream.
 #[derive(Clone, Debug)]
 pub enum Outgoing {
-    /// As it stands.
+    /// An event that is ready to send.
     Event(Box<v1::LeaseEvent>),
     /// A handout whose body is to be read from the log first.
     Read {
         /// The handout, its body empty.
         event: Box<v1::LeaseEvent>,
-        /// Where the body lies.
+        /// The body's location in the log.
         pieces: Vec<BodyPiece>,
-        /// Which handout.
+        /// The handout's ID.
         id: HandoutId,
     },
 }
 
-/// A handout that never went out: its body could not be read, or was not the body that the edge sent.
+/// A leased item that could not be sent, because its body was unreadable or failed the digest
+/// check.
 #[derive(Debug)]
 pub struct UnreadableBody {
-    /// Which shard.
+    /// The shard.
     pub shard: u32,
-    /// Which item.
+    /// The queue item.
     pub item: queue::ItemId,
-    /// The grant that it was handed out by.
+    /// The lease token.
     pub token: queue::LeaseToken,
-    /// Its lease session.
+    /// The lease session.
     pub session: queue::LeaseSessionId,
-    /// Which handout.
+    /// The handout's ID.
     pub id: HandoutId,
-    /// For people.
+    /// Human-readable reason.
     pub reason: String,
 }
 
-/// A part of a body: a piece of an entry's data.
+/// The location of part of a body within a log entry's data.
 #[derive(Clone, Copy, Debug)]
 pub struct BodyPiece {
     /// Raft index of the entry.
     pub index: u64,
-    /// Where the log has it.
+    /// The entry's location in the log.
     pub location: wal::Location,
-    /// Octets into the entry's data.
+    /// Byte offset into the entry's data.
     pub offset: u64,
-    /// Octets.
+    /// Length in bytes.
     pub length: u64,
 }
 
-/// Where one group shall be, as the control group's leader says it to every node.
+/// One group's desired placement, as sent by the control group's leader to every node.
 #[derive(Clone, PartialEq, Debug)]
 pub struct GroupOrder {
-    /// Which group.
+    /// The group number.
     pub group: u32,
-    /// Where.
+    /// The desired placement.
     pub placement: Placement,
-    /// The group's members are exactly these.
+    /// Whether the group's members exactly match the placement.
     pub settled: bool,
-    /// The peers that its log began with.
+    /// The group's initial peers.
     pub first: Vec<u64>,
 }
 
-/// What is declared of how the queue speaks to people.
+/// Config for DSNs and for logging of addresses.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReportSettings {
-    /// The domains that delivery reports come from.
+    /// The domains that DSNs are sent from.
     pub reports: resource::DsnSenderDomains,
-    /// How much of people's addresses the log shows.
+    /// How much of a mail address the log shows.
     pub log_addresses: mail::AddressDetail,
 }

@@ -1,4 +1,4 @@
-//! What a shard's leader reads of a replica.
+//! The replica state that a shard's leader reads.
 
 use queue::Rows;
 use replica::state::GroupState;
@@ -6,7 +6,7 @@ use wal::Location;
 
 /// A shard's rows, and where this node's log has the entries that they refer to.
 pub trait ShardRows: Rows {
-    /// Where the log has the entry at `index`; `None` when nothing live refers to it.
+    /// Returns the log location of the entry at `index`, or `None` if nothing live refers to it.
     fn locate(&self, index: u64) -> Option<Location>;
 }
 

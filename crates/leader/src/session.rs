@@ -1,4 +1,5 @@
-//! Lease sessions: opened, attached to streams, kept alive, expired; and the deadlines of what they hold.
+//! Opens, attaches, keeps alive and expires lease sessions, and checks the deadlines of their
+//! leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -18,22 +19,23 @@ use super::waiter::Waiter;
 use super::{Leader, LeaderContext, Liveness, ShardRows, Streams};
 use crate::{HandoutReason, StreamId};
 
-/// A lease session ends this long after its last applied keepalive, or after the leader began (an answered
-/// keepalive was committed, so a later leader knows of it; the node itself stops at 20 s).
+/// A lease session expires this long after its last applied keepalive or the leader's start. An
+/// acknowledged keepalive is committed, so later leaders know of it. The node itself stops after 20
+/// s.
 pub const SESSION_TTL: Duration = Duration::from_secs(30);
 
-/// In-flight rows that one scan looks at.
+/// In-flight rows read per scan.
 const INFLIGHT_SCAN_ROWS: usize = 1_000;
 
-/// Items that one OpenSession names at most: twice what a delivery node holds over all shards, and in the log some
-/// 120 KiB of the 256 that a context may have.
+/// Maximum items listed in one OpenSession. Twice what a delivery node holds across all shards, and
+/// about 120 KiB of an entry's 256 KiB context.
 pub(super) const LISTED_ITEMS_MAX: usize = 4_000;
 
-/// Items whose deadlines one entry moves at most, for the same reason.
+/// Maximum lease extensions per entry, to fit in the entry's context.
 const EXTENDS_PER_ENTRY_MAX: usize = 4_000;
 
 impl Leader {
-    /// A request on a Lease stream that [`Streams::route`] gave to this shard.
+    /// Handles a Lease stream request that [`Streams::route`] assigned to this shard.
     pub fn lease_request(
         &mut self,
         id: StreamId,
@@ -46,7 +48,7 @@ impl Leader {
             Request::Keepalive(k) => self.keepalive(id, &k, cx),
             Request::Extend(e) => self.extend(&e, cx.now),
             Request::Retry(r) => self.retry(id, &r, cx),
-            // Belong to the stream, not to a shard.
+            // These are handled per stream, not per shard.
             Request::Hello(_)
             | Request::Credit(_)
             | Request::Window(_)
@@ -99,7 +101,7 @@ impl Leader {
             handed_back: ids(false),
             retry,
         };
-        // Before the former session ends, or its delivered items would be due again.
+        // Flush before the former session ends, or its delivered items would become due again.
         self.flush_settles(cx);
         if let Some(message) = proto::ulid(&open.crashed_on) {
             self.hold_after_crash(message, &mut command, cx);
@@ -115,8 +117,8 @@ impl Leader {
         self.policy.retry.lost_attempt_retry_at(time, jitter)
     }
 
-    /// The entry of an OpenSession was applied: its node hears which lease session it has, or that a later request of
-    /// its own was there before.
+    /// Responds to an applied OpenSession with the new session, or with a rejection if a later
+    /// request from the node came first.
     pub(super) fn opened<R>(
         &mut self,
         id: StreamId,
@@ -160,7 +162,7 @@ impl Leader {
         }
     }
 
-    /// A stream speaks for a lease session from now on.
+    /// Attaches a lease session to a stream.
     fn attach(
         &mut self,
         id: StreamId,
@@ -174,7 +176,8 @@ impl Leader {
         let Some(stream) = streams.get(id) else {
             return;
         };
-        // The wakes of an earlier stream may be lost, and nobody may have noticed its end yet.
+        // Unpark requests on an earlier stream may be lost, and that stream's end may not have been
+        // noticed yet.
         self.scheduler.end_parks(session);
         self.scheduler.connect(session, stream.classes.clone());
         for (destination, items) in &stream.windows {
@@ -182,13 +185,14 @@ impl Leader {
         }
     }
 
-    /// The stream of a lease session is gone.
+    /// Handles the loss of a lease session's stream.
     pub fn detached(&mut self, session: LeaseSessionId) {
         self.scheduler.disconnect(session);
     }
 
-    /// The same lease session on a new stream: it gets again what the node does not list, or lists under a former grant (one that was
-    /// committed just before a change of leader must not be stuck), and loses what is no longer its own.
+    /// Reattaches a lease session on a new stream. Resends leased items that the node does not
+    /// list, or lists under an old token, so that a grant committed just before a leader change is
+    /// not stuck. Revokes listed items that the session no longer holds.
     fn reattach(
         &mut self,
         id: StreamId,
@@ -226,7 +230,8 @@ impl Leader {
         }
     }
 
-    /// Hands out what a lease session holds and its node does not list. Gives all that it holds.
+    /// Resends a session's leased items that its node did not list. Returns all items the session
+    /// holds.
     fn hand_out_unlisted(
         &mut self,
         session: LeaseSessionId,
@@ -284,7 +289,7 @@ impl Leader {
             let kept = self.keepalive_response(session, keepalive.sequence);
             cx.out.event(id, self.shard, kept);
         }
-        // The latest of a window answers for those before it.
+        // The latest keepalive in a batch also acknowledges the earlier ones.
         self.keepalives.insert(session, keepalive.sequence);
         self.open_window(cx.now);
     }
@@ -314,7 +319,8 @@ impl Leader {
         })
     }
 
-    /// Delivery nodes that share the work: each has one lease session here.
+    /// Returns the number of delivery nodes sharing the work. Each has one lease session on this
+    /// shard.
     fn delivery_nodes(&self) -> u32 {
         let live = self.sessions.values().filter(|session| !session.ending);
         live.count() as u32
@@ -323,7 +329,8 @@ impl Leader {
     fn extend(&mut self, extend: &v1::ExtendItems, now: Instant) {
         let gathered: usize = self.extends.iter().map(|batch| batch.items.len()).sum();
         let deadline = Timestamp(self.time(now).0 + DEADLINE.as_millis() as u64);
-        // What does not fit in this window's entry is asked again: a deadline frees nothing by itself.
+        // Extensions that do not fit in this entry are requested again later. A missed deadline
+        // does not end a lease.
         let items: Vec<_> = extend
             .items
             .iter()
@@ -339,7 +346,7 @@ impl Leader {
         }
     }
 
-    /// Lease sessions that were not heard of.
+    /// Proposes the expiry of lease sessions whose keepalives have stopped.
     pub(super) fn expire_sessions(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let now = cx.now;
         let short = u32::from(planted(Bug::SessionsShort)) * 2;
@@ -363,7 +370,8 @@ impl Leader {
         }
     }
 
-    /// A passed deadline frees nothing (slow SMTP that lives must not be doubled); it asks.
+    /// Probes the nodes whose leases are past their deadline. The lease is not revoked, because a
+    /// slow but live SMTP transaction must not be duplicated.
     pub(super) fn probe_overdue_leases(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let (time, now) = (self.time(cx.now), cx.now);
         let page = cx
@@ -388,7 +396,8 @@ impl Leader {
         }
     }
 
-    /// Does the node of a lease session work on an item? If not, it hands the grant back.
+    /// Asks a session's node whether it is still working on an item. If not, the node returns the
+    /// lease.
     pub(super) fn probe_lease<R>(
         &self,
         item: ItemId,

@@ -1,5 +1,6 @@
-//! Settle: what an attempt's replies mean. Delivery nodes only send replies; here is decided when the rest is due
-//! again, or that it failed, and the report is written into the same entry.
+//! Interprets the results of a delivery attempt. Delivery nodes only report replies. The leader
+//! decides whether the remaining recipients are retried or fail, and writes any bounce into the
+//! same entry.
 
 use std::time::Instant;
 
@@ -21,11 +22,11 @@ use crate::RequestId;
 /// Items that one entry settles at most.
 const ITEMS_PER_ENTRY_MAX: usize = 256;
 
-/// Octets of results in one entry, about: a settle has at most 100 of a kilobyte, so the entry's context stays below
-/// the 256 KiB that it may have.
+/// Approximate maximum bytes of results per entry. One settle has at most 100 results of 1 KB, so
+/// the entry's context stays below its 256 KiB limit.
 const RESULT_BYTES_MAX: usize = 64 * 1024;
 
-/// Octets of reports in one entry: with them the entry stays below the 1 MiB that one Raft message carries.
+/// Maximum bytes of DSNs per entry, which keeps the entry below the 1 MiB of one Raft message.
 const REPORT_BYTES_MAX: usize = 512 * 1024;
 
 impl Leader {
@@ -39,7 +40,8 @@ impl Leader {
         if !self.ready {
             return cx.out.answer_settle(request, SettleOutcome::Busy);
         }
-        // Only the log can tell: this leader's entries come to nothing, and the node asks the next one.
+        // This leader is stale, so let the log decide. The proposal will fail and the node retries
+        // at the next leader.
         if self.is_behind(item.token.0) {
             return self.batch_settle(item, Bytes::new(), request, cx.now);
         }
@@ -86,7 +88,8 @@ impl Leader {
         self.with_header(pending, &message, cx);
     }
 
-    /// Whether anything waits for a settle: a retry, a report, a later grant that it revokes, or mail that needs the item's place in a window or its credit.
+    /// Whether a settle is urgent because something depends on it: a retry, a DSN, revoking a later
+    /// lease, or mail that needs the item's window slot or credit.
     fn is_urgent<R>(
         &self,
         item: &SettleItem,
@@ -99,7 +102,7 @@ impl Leader {
         !is_done || is_late || self.scheduler.has_due(&row.destination) || !cx.streams.has_credit()
     }
 
-    /// When the recipients that are left are due again, or that they are given up.
+    /// Decides when the remaining recipients are retried, or that they are given up.
     fn decide_retry(
         &mut self,
         item: &mut SettleItem,
@@ -113,7 +116,7 @@ impl Leader {
             .iter()
             .filter(|r| r.verdict != Verdict::Deferred)
             .count() as u32;
-        // Recipients that the attempt said nothing of are open as before.
+        // Recipients without a result stay unfinished.
         let silent = row.recipients_left > named && !deferred;
         if !(deferred || silent) {
             return;
@@ -125,7 +128,7 @@ impl Leader {
             ambiguous: item.results.iter().any(|r| r.ambiguous),
         };
         let time = self.time(now);
-        // A host that answers means what it says.
+        // An immediate retry is only for hosts that did not reply. A host's deferral is respected.
         let answered = item.results.iter().any(|r| r.code > 0);
         if !reached && !answered && self.retry_requested.remove(&item.item) {
             item.retry = Some(time);
@@ -144,13 +147,13 @@ impl Leader {
             RetryDecision::Retry(at) if at <= message.expires || self.postpone(item, row, at) => {
                 item.retry = Some(at);
             }
-            // It was tried, and no room is left to remember when it may be tried again.
+            // Also give up if the attempt was made but there is no room to postpone the item.
             RetryDecision::Retry(_) | RetryDecision::GiveUp => item.give_up = true,
         }
     }
 
-    /// The row of overdue mail says that it is due at once; until `at` this leader keeps it back. A settle of a former grant says
-    /// nothing of what is under way.
+    /// Postpones overdue mail in memory until `at`, since its row says it is due now. A settle
+    /// under a stale lease postpones nothing.
     fn postpone(&mut self, item: &SettleItem, row: &queue::Item, at: Timestamp) -> bool {
         !super::lease::is_granted(&row.state, item.token) || self.scheduler.postpone(item.item, at)
     }
@@ -161,7 +164,7 @@ impl Leader {
         current && (item.give_up || item.results.iter().any(|r| r.verdict == Verdict::Failed))
     }
 
-    /// The header block is there: the report is composed, and the settle goes on.
+    /// Composes the bounce once the header block is available, and batches the settle.
     pub(super) fn settle_with_header(
         &mut self,
         mut item: SettleItem,
@@ -212,7 +215,7 @@ impl Leader {
         self.settles_due = Some(self.settles_due.map_or(until, |due| due.min(until)));
     }
 
-    /// The gathered settles become entries when one of them is due, or when a window of keepalives ends.
+    /// Proposes the batched settles when one is due or the keepalive window ends.
     pub(super) fn run_settles<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
         let window_ends = self.window_since.map(|since| since + super::BATCH_WINDOW);
         let due = [self.settles_due, window_ends]
@@ -225,7 +228,7 @@ impl Leader {
         self.flush_settles(cx);
     }
 
-    /// The gathered settles become entries at once.
+    /// Proposes the batched settles immediately.
     pub(super) fn flush_settles<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
         self.settles_due = None;
         let mut batch = SettleBatch::default();
@@ -259,9 +262,9 @@ impl Leader {
 struct SettleBatch {
     items: Vec<SettleItem>,
     requests: Vec<RequestId>,
-    /// Reports, one after another.
+    /// The concatenated DSN bodies.
     data: BytesMut,
-    /// Octets of the results, about.
+    /// Approximate size of the results, in bytes.
     results: usize,
 }
 
@@ -283,12 +286,13 @@ impl SettleBatch {
     }
 }
 
-/// Octets of a result in an entry, about.
+/// Returns a result's approximate encoded size, in bytes.
 fn result_bytes(result: &RecipientResult) -> usize {
     64 + result.text.len() + result.enhanced.len() + result.remote_host.len()
 }
 
-/// The recipients that this settle fails: those that a reply refused, and when it is given up those still open too.
+/// Returns the recipients that this settle fails: those rejected by a reply and, on give-up, all
+/// unfinished ones.
 fn failures(
     item: &SettleItem,
     row: &queue::Item,
@@ -317,7 +321,7 @@ fn failures(
             verdict if verdict == Some(Verdict::Failed) || item.give_up => {
                 let last = result.or(recipient.result.as_ref()).cloned();
                 failed.push(DsnRecipient {
-                    // A failure is told as it happens.
+                    // The failure is reported immediately, so the last attempt time is now.
                     attempt: last.as_ref().map(|_| now),
                     result: last,
                     ..DsnRecipient::from_rows(&recipient, row)
@@ -329,7 +333,7 @@ fn failures(
     failed
 }
 
-/// The answers of an applied Settle entry, in the order of its items.
+/// Answers the requests of an applied Settle entry, in the order of its items.
 pub(super) fn answer(requests: Vec<RequestId>, effects: &[Effect], out: &mut LeaderOutput) {
     let outcomes = effects.iter().filter_map(|e| match e {
         Effect::Settled { outcome, .. } => Some(match outcome {

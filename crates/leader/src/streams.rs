@@ -1,7 +1,7 @@
-//! The Lease streams of delivery nodes that stand at this node, for all the shards that it leads.
+//! The Lease streams that delivery nodes have open to this node, for all shards it leads.
 //!
-//! A stream is a connection; a lease session is a fact in the log. A stream may go and come while its lease sessions
-//! live on, and credit belongs to the stream: what a node said it has room for is forgotten with the connection.
+//! A stream is a connection, while a lease session is recorded in the log and can outlive its
+//! streams. Credit belongs to the stream and is lost when it closes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,51 +16,51 @@ use crate::StreamId;
 
 /// One Lease stream.
 pub struct LeaseStream {
-    /// Its name within the process.
+    /// The stream's ID within the process.
     pub id: StreamId,
     /// The node's name.
     pub node: Arc<str>,
-    /// Of its process.
+    /// Identifies the node's process.
     pub incarnation: [u8; 16],
-    /// Of its kernel.
+    /// Boot ID of the node's kernel.
     pub boot_id: Arc<str>,
     /// Items that may still be handed out.
     pub credit_items: u64,
-    /// The newest version of the state machine that the node's program knows.
+    /// The newest state machine version that the node supports.
     pub supported_version: u32,
-    /// Octets that may still be handed out; a last item may overdraw it.
+    /// Remaining byte credit. The last item may overdraw it.
     pub credit_bytes: i64,
-    /// Classes that it takes; empty: all.
+    /// Accepted mail classes. Empty means all.
     pub classes: Vec<Arc<str>>,
-    /// Its lease sessions, by shard.
+    /// The attached lease sessions, by shard.
     pub sessions: BTreeMap<u32, LeaseSessionId>,
-    /// How often a lease session was bound to it, by shard.
+    /// How many times a lease session has attached to the stream, by shard.
     pub attachments: BTreeMap<u32, u64>,
-    /// How many unsettled items of each lane of a destination it wants from each shard.
+    /// Maximum unsettled items per lane and shard, by destination.
     pub windows: BTreeMap<Destination, u32>,
-    /// Items that wait at the node for a limit, as it last reported, with that limit.
+    /// Items that the node last reported as waiting for a limit, each with that limit.
     pub limited: BTreeMap<ItemId, Arc<str>>,
 }
 
-/// All of them.
+/// All Lease streams open on this node.
 #[derive(Default)]
 pub struct Streams {
     streams: BTreeMap<StreamId, LeaseStream>,
     attached: BTreeMap<(u32, LeaseSessionId), StreamId>,
 }
 
-/// Windows of destinations that one stream may set: beyond it the oldest habit, the default, holds.
+/// Maximum destination windows per stream. Further destinations use the default.
 const WINDOWS_MAX: usize = 100_000;
 
-/// Items that a stream may be owed at once. It bounds what waits here for a node that gives credit and never reads: events
-/// of handouts are the only ones that pile up by themselves.
+/// Maximum item credit per stream. Bounds the leased items buffered for a node that grants credit
+/// but never reads. No other events accumulate on their own.
 const CREDIT_ITEMS_MAX: u64 = 20_000;
 
-/// The same in octets of bodies; most of them are the entry cache's own.
+/// Maximum byte credit per stream. Most of these bytes are shared with the entry cache.
 const CREDIT_BYTES_MAX: i64 = 256 << 20;
 
 impl Streams {
-    /// A new stream.
+    /// Registers a new stream.
     pub fn connected(&mut self, id: StreamId, hello: &v1::LeaseHello) {
         let stream = LeaseStream {
             id,
@@ -79,7 +79,7 @@ impl Streams {
         self.streams.insert(id, stream);
     }
 
-    /// A stream that went away; the lease sessions (with their shards) that nobody speaks for now.
+    /// Removes a stream. Returns the shards and lease sessions that are now unattached.
     pub fn disconnected(&mut self, id: StreamId) -> Vec<(u32, LeaseSessionId)> {
         let Some(stream) = self.streams.remove(&id) else {
             return Vec::new();
@@ -92,12 +92,12 @@ impl Streams {
         left
     }
 
-    /// A stream.
+    /// Returns the stream with this ID.
     pub fn get(&mut self, id: StreamId) -> Option<&mut LeaseStream> {
         self.streams.get_mut(&id)
     }
 
-    /// Binds a lease session to the stream that speaks for it now.
+    /// Attaches a lease session to a stream, replacing any earlier attachment.
     pub fn attach(&mut self, id: StreamId, shard: u32, session: LeaseSessionId) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
@@ -114,7 +114,7 @@ impl Streams {
         }
     }
 
-    /// The stream of a lease session, when it has one.
+    /// Returns the stream that a lease session is attached to, if any.
     pub fn for_session(&mut self, shard: u32, session: LeaseSessionId) -> Option<&mut LeaseStream> {
         let id = self.attached.get(&(shard, session))?;
         self.streams.get_mut(id)
@@ -196,7 +196,7 @@ impl Streams {
         }
     }
 
-    /// Another node delivered it.
+    /// Tells a session's node to abort an item whose lease it has lost.
     pub fn revoke(
         &mut self,
         shard: u32,
@@ -208,7 +208,7 @@ impl Streams {
         self.send(shard, session, revoke, out);
     }
 
-    /// A lease session is gone.
+    /// Notifies the node that a lease session has ended, and detaches it.
     pub fn session_ended(
         &mut self,
         shard: u32,
@@ -228,7 +228,8 @@ impl Streams {
         }
     }
 
-    /// This node leads, or no longer leads, a shard: what was attached there attaches again.
+    /// Detaches a shard's sessions after this node gains or loses its leadership, so that they
+    /// reattach.
     pub fn leader_changed(&mut self, shard: u32, out: &mut LeaderOutput) {
         for session in self.sessions_of(shard) {
             let not_leader = v1::NotLeader {

@@ -1,4 +1,5 @@
-//! A leader and the streams of delivery nodes, over rows in memory: each proposal is applied at once, or fails.
+//! Tests a leader and Lease streams over in-memory rows. Each proposal is applied immediately or
+//! fails.
 
 #![expect(
     clippy::disallowed_methods,
@@ -54,7 +55,7 @@ struct LeaderHarness {
 }
 
 impl LeaderHarness {
-    /// A leader with one stream, of a node that takes ten items.
+    /// Creates a ready leader with one stream that has credit for ten items.
     fn new() -> LeaderHarness {
         let mut world = LeaderHarness::elected();
         world.turn(|leader, cx| leader.begin(cx));
@@ -65,7 +66,7 @@ impl LeaderHarness {
         world
     }
 
-    /// The same before it knows what its predecessor left.
+    /// Like `new`, but the leader is not ready yet.
     fn elected() -> LeaderHarness {
         let rows = MemoryRows::default();
         let now = Instant::now();
@@ -126,7 +127,7 @@ impl LeaderHarness {
         f(&mut self.leader, &mut cx)
     }
 
-    /// Applies what was proposed; the commands.
+    /// Applies the pending proposals and returns their commands.
     fn apply(&mut self) -> Vec<Command> {
         let mut commands = Vec::new();
         for proposal in std::mem::take(&mut self.out.proposals) {
@@ -143,7 +144,7 @@ impl LeaderHarness {
         commands
     }
 
-    /// Two windows later.
+    /// Advances time by two batching windows, runs the leader and applies its proposals.
     fn run(&mut self) -> Vec<Command> {
         self.now += 2 * BATCH_WINDOW;
         let environment = Environment {
@@ -158,7 +159,7 @@ impl LeaderHarness {
         self.turn(|leader, cx| leader.lease_request(1, request, cx));
     }
 
-    /// What the node has heard.
+    /// Takes the events sent to the delivery node.
     fn take_events(&mut self) -> Vec<What> {
         let events = self.out.events.drain(..);
         let what = events.filter_map(|(_, outgoing)| match outgoing {
@@ -167,7 +168,7 @@ impl LeaderHarness {
         what.collect()
     }
 
-    /// Opens a lease session; its id.
+    /// Opens a lease session and returns its ID.
     fn open(&mut self, sequence: u64) -> u64 {
         self.send_lease_request(open(sequence));
         self.apply();
@@ -208,7 +209,7 @@ impl LeaderHarness {
         request
     }
 
-    /// The answer to a request, which has one at the most.
+    /// Takes a request's response, asserting that there is at most one.
     fn answer(&mut self, request: RequestId) -> Option<Answer> {
         let answers = &mut self.out.answers;
         let at = answers.iter().position(|(of, _)| *of == request)?;
@@ -258,7 +259,7 @@ fn open(sequence: u64) -> Request {
     })
 }
 
-/// A node comes on another stream with one item in hand.
+/// Builds a Reattach request that lists one held item.
 fn reattach(session: u64, item: ItemId, token: u64) -> Request {
     let held = v1::HeldItem {
         item: Some(lease::item_ref(item)),
@@ -272,7 +273,7 @@ fn reattach(session: u64, item: ItemId, token: u64) -> Request {
     })
 }
 
-/// Event by event: what the node hears of its requests to open.
+/// Summarizes the events that respond to OpenSession requests.
 fn answers(heard: &[What]) -> Vec<String> {
     let answer = |what: &What| match what {
         What::Opened(opened) => Some(format!("{} opened", opened.sequence)),
@@ -283,7 +284,7 @@ fn answers(heard: &[What]) -> Vec<String> {
     heard.iter().filter_map(answer).collect()
 }
 
-/// The state thread took a whole core while a leader waited for the declared retry times.
+/// A leader waiting for the retry policy must not busy-loop its state thread.
 #[test]
 fn unready_leader_does_not_busy_loop() {
     let mut world = LeaderHarness::elected();
@@ -309,7 +310,7 @@ fn each_request_to_open_has_its_own_answer() {
 fn stale_open_request_does_not_end_the_session() {
     let mut world = LeaderHarness::new();
     let session = world.open(2);
-    // On an old connection it was under way for long.
+    // This request was delayed on an old connection.
     world.send_lease_request(open(1));
     world.apply();
     assert_eq!(answers(&world.take_events()), ["1 not"]);
@@ -331,13 +332,14 @@ fn failed_open_request_is_reported_to_the_node() {
     assert_eq!(answers(&world.take_events()), ["1 not"]);
 }
 
-/// Its node had room, and was given nothing any more: the credit went back to the lease session that was over.
+/// The credit must return to the stream, not to the ended session, or the node would get no more
+/// items.
 #[test]
 fn credit_of_superseded_grant_is_refunded_to_the_stream() {
     let mut world = LeaderHarness::new();
     world.append(1);
     world.open(1);
-    // In the log before the grant to the first one.
+    // This enters the log before the grant to the first session.
     world.send_lease_request(open(2));
     let commands = world.run();
     assert!(matches!(
@@ -408,8 +410,8 @@ fn chunks_of_many_uploads_take_turns_and_few_are_in_flight() {
     }
 }
 
-/// The grants of a window that was not over took its end with them: settles that were gathered in it waited until
-/// something else woke the leader, up to five seconds.
+/// Proposing grants early must not clear the deadline of batched settles, which would delay them by
+/// up to five seconds.
 #[test]
 fn settles_leave_with_their_window_also_when_grants_leave_before() {
     let mut world = LeaderHarness::new();
@@ -486,7 +488,7 @@ fn abandon_frees_an_upload_but_not_a_queued_message() {
     assert_eq!(world.rows.shard().upload_bytes, 0);
     assert!(world.rows.uploads().get(&message).is_none());
     assert!(world.rows.messages().get(&message).is_none());
-    // Once more, as after a lost answer.
+    // Repeat the request, as after a lost response.
     assert_eq!(ask(&mut world, AppendKind::Abandon(message)), gone());
     let item = world.append(2);
     assert_eq!(ask(&mut world, AppendKind::Abandon(item.message)), gone());

@@ -1,9 +1,9 @@
-//! Notices and expiries of items that no delivery node holds. A Leased item expires at its next settle; a Held one
-//! does not expire.
+//! Delay notifications and expiry of waiting items. A leased item expires at its next settle, and a
+//! held one never does.
 //!
-//! Mail is returned after an attempt, never in place of one: an expired item that can still be handed out is left to its last
-//! attempt, and nobody is told of mail that could not be tried yet. Such items stay in the table, so a scan goes on where the one
-//! before it ended, and they stand in nobody's way.
+//! Mail bounces only after an attempt. An expired item that can still be leased gets its last
+//! attempt, and no DSN is sent for mail that could not be tried yet. Such items stay in the table,
+//! so each scan resumes where the previous one ended to keep them from blocking others.
 
 use bytes::Bytes;
 use queue::{
@@ -15,17 +15,17 @@ use super::report::{DsnRecipient, Reason};
 use super::waiter::Waiter;
 use super::{Leader, LeaderContext, PendingHeaderRead, ShardRows};
 
-/// Timers of one read.
+/// Timer rows per read.
 const TIMERS_PER_READ: usize = 2 * CONCURRENT_TIMERS_MAX;
 
-/// Reads of one scan, where all that they find is due: some milliseconds of a second.
+/// Maximum reads per scan when all rows are due. Takes a few milliseconds per second.
 const READS_MAX: usize = 8;
 
-/// Timers that are worked on at once: each may need a header block and an entry.
+/// Maximum timers processed concurrently. Each may need a header read and a log entry.
 const CONCURRENT_TIMERS_MAX: usize = 64;
 
-/// So few of them left, and the next are begun: a million notices that are due at once take as long as their entries do,
-/// not 64 a second.
+/// More timers are started once only this many are in progress. A large backlog is then limited by
+/// log throughput, not to 64 per second.
 const TIMERS_REFILL: usize = CONCURRENT_TIMERS_MAX / 2;
 
 impl Leader {
@@ -33,7 +33,7 @@ impl Leader {
         let time = self.due_until(cx.now);
         self.timers_left = false;
         let mut from = self.timers_from.take();
-        // Without delivery nodes no mail can be tried, nor can a notice or a report reach anybody.
+        // Without delivery nodes, no mail can be attempted and no DSN can be sent.
         let Some(since) = self.availability.since(time) else {
             return;
         };
@@ -102,7 +102,8 @@ impl Leader {
         }
     }
 
-    /// Whether a waiting item whose timer is due is left to an attempt first. `since`: there are delivery nodes.
+    /// Whether a waiting item with a due timer should get an attempt first. `since` is when
+    /// delivery nodes became available.
     pub(super) fn awaits_attempt(
         &self,
         row: &Item,
@@ -117,18 +118,19 @@ impl Leader {
         if time < message.expires {
             return false;
         }
-        // Hosts that cannot be reached were called a moment ago, in vain. Any other destination has its turn, also one that says
-        // "later"; what has none in a whole lifetime more (no node takes its class) is given up all the same.
+        // Unreachable hosts were tried just now. Any other destination gets an attempt, even one
+        // that is deferring. An item with no attempt in one further lifetime (no node takes its
+        // class) is given up anyway.
         let end = message.expires.max(since).plus(policy.lifetime_ms);
         time < end && !self.scheduler.is_unreached_by_all(&row.destination)
     }
 
-    /// Whether more are due than are worked on, and it is time for them.
+    /// Whether due timers remain and there is capacity to start them.
     pub(super) fn wants_timers(&self) -> bool {
         self.timers_left && self.timers_busy.len() <= TIMERS_REFILL
     }
 
-    /// The header block is there.
+    /// Composes the DSN and proposes the timer once the header block is available.
     pub(super) fn timer_with_header(
         &mut self,
         item: ItemId,
@@ -182,7 +184,7 @@ impl Leader {
     }
 }
 
-/// The first key behind `key`.
+/// Returns the first key after `key`.
 fn next_timer_key(key: TimerKey) -> TimerKey {
     let number = key.item.number.saturating_add(1);
     let item = ItemId { number, ..key.item };

@@ -1,5 +1,6 @@
-//! When a new version of the state machine comes into force. Stored data has no way back, so it waits until every node of the cluster
-//! knows it, an hour longer, and for a person who wants to hold it.
+//! Decides when a new state machine version is activated. Stored data cannot be downgraded, so
+//! activation waits until every node supports the version, then one more hour. An administrator can
+//! hold it.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -8,20 +9,20 @@ use queue::version::ALLOWED_BY_CONTROL;
 
 use crate::planted::{Mutation as Bug, planted};
 
-/// What a person decided of new versions.
+/// The administrator's choice for activating new versions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum UpgradeChoice {
-    /// Nothing: they come by themselves.
+    /// Activate automatically after the waiting period.
     #[default]
     Wait,
-    /// None comes into force.
+    /// Do not activate new versions.
     Hold,
-    /// They come as soon as every node knows them.
+    /// Activate as soon as every node supports the version.
     Finish,
 }
 
 impl UpgradeChoice {
-    /// As it is stored.
+    /// Returns the stored form.
     pub fn as_str(self) -> &'static str {
         match self {
             UpgradeChoice::Wait => "wait",
@@ -30,7 +31,7 @@ impl UpgradeChoice {
         }
     }
 
-    /// The reverse; what is not known holds nothing up.
+    /// Parses the stored form. Unknown values map to the default, `Wait`.
     pub fn parse(text: &[u8]) -> UpgradeChoice {
         let all = [UpgradeChoice::Hold, UpgradeChoice::Finish];
         let found = all.into_iter().find(|one| one.as_str().as_bytes() == text);
@@ -38,46 +39,47 @@ impl UpgradeChoice {
     }
 }
 
-/// Which versions the programs of a cluster know.
+/// The state machine versions that a cluster's nodes support.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KnownVersions {
-    /// That of the control group's leader.
+    /// Newest version supported by the control group's leader.
     pub own: u32,
-    /// Those of the control group's voters.
+    /// Newest version supported by all of the control group's voters.
     pub voters: u32,
-    /// Those of every queue, edge and delivery node.
+    /// Newest version supported by every queue, edge and delivery node.
     pub all: u32,
-    /// Some of those that know less than the leader, or were not heard of.
+    /// Some of the nodes that are older than the leader or have not reported.
     pub behind: Vec<String>,
 }
 
-/// What becomes of the next version.
+/// The status of the upgrade to the next version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum UpgradeStatus {
-    /// The newest one is in force.
+    /// The newest version is active.
     Done,
-    /// This one comes into force.
+    /// Activate this version now.
     Raise(u32),
-    /// Every node knows it; it waits so much longer.
+    /// Every node supports the version, and this much waiting time remains.
     Waits(Duration),
-    /// A person holds it.
+    /// An administrator is holding the upgrade.
     Held,
-    /// These nodes do not know it.
+    /// These nodes do not support the version.
     Behind(Vec<String>),
 }
 
-/// Keeps the time for which every node knows the next version. A new leader of the control group begins anew.
+/// Tracks how long every node has supported the next version. A new control group leader restarts
+/// the wait.
 #[derive(Debug)]
 pub struct UpgradeGate {
     wait: Duration,
-    /// The next version, and since when every node knows it.
+    /// The next version, and since when every node has supported it.
     since: Option<(u32, Instant)>,
-    /// The cluster was made by this very program: there is nothing to go back to.
+    /// Whether this program created the cluster, so there is no older version to roll back to.
     is_new: bool,
 }
 
 impl UpgradeGate {
-    /// One that lets a version wait so long.
+    /// Creates a gate that delays each version by `wait`.
     pub fn new(wait: Duration) -> UpgradeGate {
         UpgradeGate {
             wait,
@@ -86,12 +88,12 @@ impl UpgradeGate {
         }
     }
 
-    /// The cluster was created a moment ago.
+    /// Records that the cluster was just created, which skips the wait.
     pub fn cluster_created(&mut self) {
         self.is_new = true;
     }
 
-    /// What becomes of the version after `in_force`.
+    /// Returns the status of the upgrade from version `in_force`.
     pub fn evaluate(
         &mut self,
         in_force: u32,
@@ -99,7 +101,7 @@ impl UpgradeGate {
         choice: UpgradeChoice,
         now: Instant,
     ) -> UpgradeStatus {
-        // Of these the voters alone decide, as the programs do that know no others.
+        // For early versions only the voters decide, matching the behavior of older programs.
         let early = known.voters.min(known.own).min(ALLOWED_BY_CONTROL - 1);
         if early > in_force {
             return UpgradeStatus::Raise(early);
@@ -208,7 +210,7 @@ mod tests {
             gate.evaluate(3, &known(4, 4), wait, start),
             UpgradeStatus::Waits(hour)
         );
-        // One came back with the older program.
+        // One node restarted with the older program.
         let later = start + hour / 2;
         assert_eq!(gate.evaluate(3, &known(4, 3), wait, later), behind);
         assert_eq!(

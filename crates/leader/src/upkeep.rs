@@ -1,4 +1,4 @@
-//! What a leader does for the state machine itself: raises its version, and has the replicas compared.
+//! State machine maintenance by the leader: raising the version and comparing replicas.
 
 use std::time::{Duration, Instant};
 
@@ -9,19 +9,20 @@ use super::planted::{Mutation as Bug, planted};
 use super::waiter::Waiter;
 use super::{Leader, LeaderContext, ShardRows};
 
-/// Rows of one digest: a millisecond or two between two entries.
+/// Rows per digest. Takes a millisecond or two between entries.
 const DIGEST_ROWS: u32 = 500;
 
-/// Between two digests of a pass: apply is held up for a thousandth of its time at the most.
+/// Delay between digests in a pass, so that they stall apply for about a thousandth of the time at
+/// most.
 const DIGEST_PAUSE: Duration = Duration::from_secs(1);
 
-/// Between two passes over all rows.
+/// Delay between full passes over all rows.
 const PASS_PAUSE: Duration = Duration::from_secs(600);
 
-/// A new leader waits for so long: after an election there is more urgent work.
+/// Delay before a new leader's first pass, since an election leaves more urgent work.
 const FIRST_PASS_DELAY: Duration = Duration::from_secs(10);
 
-/// How far the comparison of the replicas has come. A new leader begins at the first row.
+/// Progress of the replica comparison. A new leader starts at the first row.
 pub(super) struct DigestPass {
     from: Vec<u8>,
     next_at: Instant,
@@ -39,8 +40,8 @@ impl DigestPass {
 }
 
 impl Leader {
-    /// The state machine's version goes up when the program of every voter knows the next one (`members_know`: the oldest of
-    /// them). An entry that repeats another changes nothing.
+    /// Proposes a newer state machine version once every voter supports it. `members_know` is the
+    /// newest version they all support. A duplicate entry is harmless.
     pub(super) fn raise_version(
         &mut self,
         members_know: u32,
@@ -65,7 +66,7 @@ impl Leader {
         }
     }
 
-    /// The next digest of a pass, when it is time.
+    /// Proposes the next digest of the pass if it is due.
     pub(super) fn compare_replicas(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let command = Command::VerifyDigest {
             from: self.pass.from.as_slice().into(),
@@ -78,7 +79,8 @@ impl Leader {
         }
     }
 
-    /// Rows were digested at an entry; the next digest begins at `next` (empty: the pass is over).
+    /// Records that a digest was computed. The next one starts at `next`, which is empty if the
+    /// pass is complete.
     pub fn digested(&mut self, next: &[u8], now: Instant) {
         self.pass.from = next.to_vec();
         self.pass.next_at = now

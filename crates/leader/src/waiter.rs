@@ -1,4 +1,4 @@
-//! What waits for the entry of a ticket: answered when the entry is applied, or when its fate is unknown.
+//! Completes the work that waits on a proposal, when its entry is applied or the proposal fails.
 
 use mail::Ulid;
 use proto::v1;
@@ -10,22 +10,22 @@ use super::{
 };
 use crate::{ProposalFailure, RequestId, StreamId};
 
-/// What waits for an entry.
+/// The work to complete when a proposed entry is applied.
 pub(super) enum Waiter {
-    /// An Append that is answered at commit; only the note of it goes.
+    /// An Append that is answered at commit. Only its bookkeeping remains.
     AnsweredAtCommit(Ulid, CreditReservation),
-    /// An Append of chunks.
+    /// An Append of a chunked message.
     Append(RequestId, Ulid, CreditReservation),
     Chunk(RequestId),
     Settle(Vec<RequestId>),
-    /// Of which stream, and which of its requests.
+    /// An OpenSession, with its stream and request sequence number.
     Open(StreamId, u64),
     Window(Vec<(LeaseSessionId, u64)>, CreditReservation),
     Admin(RequestId),
     Records(RequestId),
     Timer(ItemId),
     Expire(LeaseSessionId),
-    /// An item whose body cannot be read.
+    /// The revocation of a lease whose body is unreadable.
     TakeBack(Box<SettleItem>),
     /// A VerifyDigest.
     Digest,
@@ -33,7 +33,7 @@ pub(super) enum Waiter {
 }
 
 impl Leader {
-    /// The entry was applied.
+    /// Completes a waiter whose entry was applied.
     pub(super) fn answer(
         &mut self,
         waiter: Waiter,
@@ -81,7 +81,7 @@ impl Leader {
         }
     }
 
-    /// The entry was not written, or nobody knows.
+    /// Fails a waiter whose entry was not written or has an unknown outcome.
     pub(super) fn fail(
         &mut self,
         waiter: Waiter,
@@ -117,7 +117,8 @@ impl Leader {
                 let answers = answers.map(|id| (id, Answer::Settle(settle, address())));
                 out.answers.extend(answers);
             }
-            // The node asks again at once, with a later sequence, in place of waiting for its patience to end.
+            // The node retries immediately with a later sequence number instead of waiting for its
+            // timeout.
             Waiter::Open(stream, sequence) => {
                 let failed = v1::SessionNotOpened {
                     sequence,
@@ -126,12 +127,12 @@ impl Leader {
                 let failed = v1::lease_event::What::NotOpened(failed);
                 out.event(stream, self.shard, failed);
             }
-            // The next scan asks again.
+            // The next scan proposes it again.
             Waiter::Internal => {}
-            // So does it here: the item would stay leased until its deadline.
+            // Retry in the next scan, or the item would stay leased until its deadline.
             Waiter::TakeBack(settle) => self.to_take_back.push(*settle),
             Waiter::Digest => self.pass.in_flight = false,
-            // The grants of this window were not made; its keepalives are asked again by the nodes.
+            // Roll back the batch's grants. The nodes resend their keepalives.
             Waiter::Window(_, reserved) => self.grants.roll_back(reserved, &mut self.scheduler),
             Waiter::Timer(item) => {
                 self.timers_busy.remove(&item);

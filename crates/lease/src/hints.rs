@@ -1,6 +1,7 @@
-//! What a queue node is told of destinations: how much of each is wanted, which back off, and which lanes are parked.
-//! It makes work go better and is never needed, so it waits behind everything else and for room on the stream: there may
-//! be ten thousand destinations, and what keeps the lease sessions alive goes over the same stream.
+//! Destination hints for queue nodes: window sizes, backoffs and parked lanes.
+//!
+//! Hints are only an optimization, so they have the lowest priority and wait for stream capacity.
+//! There may be ten thousand destinations, and session keepalives share the stream.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -11,23 +12,23 @@ use v1::lease_request::What as Request;
 use super::{BACKOFFS_MAX, Effect, Leases, WINDOW_DEFAULT, WINDOWS_MAX};
 use crate::{Lane, Pause, PauseCause};
 
-/// How often the destinations whose back-off is over are forgotten.
+/// Interval for removing expired backoffs.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// One thing to say; what exactly is looked up when it is said.
+/// A pending hint. Its current value is looked up when it is sent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Hint {
-    /// Its window changed.
+    /// The destination's window changed.
     Window(String),
-    /// It backs off.
+    /// A backoff from the destination started.
     Busy(String),
-    /// It backs off no more, before its time.
+    /// The backoff from the destination ended early.
     Free(String),
-    /// It is parked or woken.
+    /// The lane was parked or woken.
     Lane(Lane),
 }
 
-/// What one stream has not been told, each once, oldest first.
+/// A deduplicated FIFO queue of one stream's unsent hints.
 #[derive(Debug, Default)]
 pub(super) struct Hints {
     order: VecDeque<Hint>,
@@ -49,7 +50,7 @@ impl Hints {
 }
 
 impl Leases {
-    /// This many unsettled items of each lane of a destination are wanted from each shard.
+    /// Sets how many unsettled items each shard may lease to this node per lane of a destination.
     pub fn set_window(&mut self, destination: &str, items: u32) {
         let before = self.windows.get(destination).copied();
         if before.unwrap_or(WINDOW_DEFAULT) == items {
@@ -67,7 +68,7 @@ impl Leases {
         }
     }
 
-    /// A destination is backing off: hand out nothing of it for so long.
+    /// Asks the queue to lease no items for a destination during a backoff.
     pub fn busy(&mut self, destination: &str, pause: Pause, now: Instant) {
         if self.backoffs.len() >= BACKOFFS_MAX && !self.backoffs.contains_key(destination) {
             self.prune(now);
@@ -82,7 +83,8 @@ impl Leases {
         }
     }
 
-    /// A destination backs off no more. It is said whatever was said before: a word of its back-off may still be on its way.
+    /// Ends a destination's backoff. The hint is always sent, because an earlier backoff hint may
+    /// still be in flight.
     pub fn end_backoff(&mut self, destination: &str) {
         self.backoffs.remove(destination);
         for link in self.links.values_mut() {
@@ -90,8 +92,8 @@ impl Leases {
         }
     }
 
-    /// A lease session stands on the stream with this serial. The queue knows of a back-off by lease session, so one
-    /// that was told before it began does not hold for it.
+    /// Resends all backoffs after a lease session attaches to stream `serial`. The queue tracks
+    /// backoffs per session, so earlier hints do not apply.
     pub(super) fn resend_backoffs(&mut self, serial: u64) {
         let link = self.links.values_mut().find(|link| link.serial == serial);
         if let Some(link) = link {
@@ -101,7 +103,7 @@ impl Leases {
         }
     }
 
-    /// Forgets, now and then, which destinations backed off once.
+    /// Periodically removes expired backoffs.
     pub(super) fn prune_if_due(&mut self, now: Instant) {
         if self.pruned.is_none_or(|last| now - last >= PRUNE_INTERVAL) {
             self.prune(now);
@@ -113,7 +115,7 @@ impl Leases {
         self.backoffs.retain(|_, (until, _)| *until > now);
     }
 
-    /// What is to be told to the queue node at `address`, at most `room` requests; the rest waits for more room.
+    /// Returns up to `room` pending hints for the queue node at `address`. The rest stay queued.
     pub fn hints(&mut self, address: &str, room: usize, now: Instant) -> Vec<Effect> {
         let mut out = Vec::new();
         let Some(link) = self.links.get_mut(address) else {
@@ -144,7 +146,7 @@ impl Leases {
                         lane: None,
                     })
                 }
-                // It may have begun to back off again.
+                // A new backoff may have started since.
                 Hint::Free(destination) if self.backoffs.contains_key(&destination) => continue,
                 Hint::Free(destination) => Request::Busy(v1::DestinationBusy {
                     destination,

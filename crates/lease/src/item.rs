@@ -1,4 +1,4 @@
-//! The name of an item, as it stands in logs, in the journal and on the wire.
+//! The identifier of a queue item, as used in logs, the journal and RPCs.
 
 use std::fmt;
 
@@ -6,17 +6,17 @@ use bytes::Bytes;
 use mail::Ulid;
 use proto::v1;
 
-/// A message's id and the number of the item in it.
+/// Identifies a queue item: one message to one destination.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ItemId {
-    /// The message.
+    /// The message ID.
     pub message: Ulid,
-    /// Which of its destinations.
+    /// The item's index among the message's destinations.
     pub number: u32,
 }
 
 impl ItemId {
-    /// From the wire; `None` when the reference is absent or its id has not 16 octets.
+    /// Converts from protobuf. Returns `None` if the reference is absent or its ID is not 16 bytes.
     pub fn from_wire(item: Option<&v1::ItemRef>) -> Option<ItemId> {
         let item = item?;
         let message = Ulid::from_bytes(item.message.as_ref().try_into().ok()?);
@@ -26,7 +26,7 @@ impl ItemId {
         })
     }
 
-    /// For the wire.
+    /// Converts to protobuf.
     pub fn to_wire(self) -> v1::ItemRef {
         v1::ItemRef {
             message: Bytes::copy_from_slice(&self.message.to_bytes()),

@@ -1,9 +1,10 @@
-//! What this node has in hand: each item's token, how far its attempt is, and whether the lease session behind it still
-//! lives. Pure: the moment comes in as argument.
+//! Tracks the items leased to this node: their tokens, attempt stages and lease sessions. Time is
+//! passed in as an argument.
 //!
-//! Every step that the outside can see asks here first: [`LeasedItems::begin`] before DATA, [`LeasedItems::pass_dot`] before the final
-//! dot. A node that has not heard from a shard's leader for [`FENCE_TIMEOUT`] answers no to itself, so it has fallen silent before
-//! the leader gives its items to another node.
+//! Every externally visible step is checked here first: [`LeasedItems::begin`] before DATA,
+//! [`LeasedItems::pass_dot`] before the final dot. Both fail once a shard's leader has not
+//! responded for [`FENCE_TIMEOUT`], so the node stops sending before the leader reassigns its
+//! items.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -13,18 +14,20 @@ use proto::v1;
 use crate::ItemId;
 use crate::planted::{Mutation as Bug, planted};
 
-/// A lease session that was not proved for this long is dead for good. The leader waits 30 s from a later moment, so ten
-/// seconds are left for clocks that differ, a slow commit and a late scheduler.
+/// A lease session not confirmed for this long is permanently dead. The leader waits 30 s from a
+/// later point, which leaves ten seconds for clock drift, a slow commit and scheduling delay.
 pub const FENCE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Grants that are over and still known by their tokens: half a minute of a busy node, some 3 MiB. A leader that stood
-/// still may hand one of them out when it goes on; most of those come on a stream that counts for nothing any more.
+/// Number of finished lease grants remembered by token: about 30 s on a busy node, or 3 MiB. A
+/// stalled leader may resend one when it resumes, though usually on a stream that is already
+/// ignored.
 const FINISHED_GRANTS_MAX: usize = 32 * 1024;
 
-/// A larger body is fetched piece by piece, so this is what it takes of our memory, and what the queue counts of credit.
+/// Maximum memory and flow-control credit charged for one body. Larger bodies are fetched in
+/// pieces.
 const BODY_HELD_MAX: u64 = 1024 * 1024;
 
-/// Octets of credit that a hand-out takes.
+/// Returns the bytes of flow-control credit that a handout consumes.
 pub fn credit_bytes(handout: &v1::Handout) -> u64 {
     handout
         .message
@@ -32,86 +35,91 @@ pub fn credit_bytes(handout: &v1::Handout) -> u64 {
         .map_or(0, |message| message.size.min(BODY_HELD_MAX))
 }
 
-/// How far the attempt of an item is.
+/// The progress of an item's delivery attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
-    /// Waits for a connection.
+    /// Waiting for a connection.
     Queued,
     /// In a transaction, before its final dot.
     Sending,
-    /// The final dot is out, or about to go out: the mail may be delivered, whatever comes.
+    /// The final dot was sent or is about to be, so the message may have been delivered.
     PastDot,
-    /// Its results are known and on their way to the queue.
+    /// The results are known and are being sent to the queue.
     Settling,
 }
 
-/// One item in hand.
+/// A queue item leased to this node.
 #[derive(Debug)]
 pub struct LeasedItem {
-    /// Its shard.
+    /// The shard that owns the item.
     pub shard: u32,
-    /// The last grant's.
+    /// The token of the latest lease grant.
     pub token: u64,
-    /// Of the grant that this attempt began with.
+    /// The token of the lease grant that started this attempt.
     first_token: u64,
-    /// The lease session that it is held under.
+    /// The lease session that holds the item.
     pub session: u64,
-    /// How far its attempt is.
+    /// The progress of the delivery attempt.
     pub stage: Stage,
-    /// Octets of credit that it takes.
+    /// Bytes of flow-control credit that the item consumes.
     pub bytes: u64,
-    /// Serial of the stream that handed it out, to which its credit goes back; 0: none.
+    /// Serial number of the stream to which the item's credit is returned, or 0 for none.
     pub link: u64,
-    /// The numbers of its open recipients.
+    /// The numbers of the item's pending recipients.
     pub recipients: Vec<u32>,
-    /// Its results, when settling, hold a success: another attempt would be a duplicate.
+    /// Whether the results being settled include a success, so that another attempt would be a
+    /// duplicate.
     delivered: bool,
-    /// The queue or a newer grant took it away: stop, unless past the dot.
+    /// Whether the queue or a newer grant revoked the lease. The attempt must stop unless it is
+    /// past the final dot.
     revoked: bool,
-    /// It was held or dropped: it goes back to the queue before its next transaction.
+    /// Whether an operator held or dropped the item. It is released before its next transaction.
     pub(crate) withdrawn: bool,
 }
 
 /// Why an attempt must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StopReason {
-    /// The lease session is dead or too long unproved: hand the item back.
+    /// The lease session is dead or has gone unconfirmed for too long. Release the item.
     Fenced,
-    /// The item is no longer ours: forget it.
+    /// The lease was revoked. Forget the item.
     Revoked,
 }
 
-/// What a hand-out means to what is in hand.
+/// The result of adding a handout to the leased items.
 #[derive(Debug, PartialEq, Eq)]
 pub enum HandoutOutcome {
-    /// To be worked on.
+    /// A new attempt should start.
     New,
-    /// Already being worked on: under this token, or now under this one.
+    /// A duplicate or stale handout, or a new token for the running attempt.
     Known,
-    /// An older attempt with other recipients runs: it was told to stop, and the new grant must be handed back.
+    /// An older attempt with different recipients is running. It has been revoked, and the new
+    /// grant must be released.
     Refused,
 }
 
-/// What an answer of the queue to results means for their item.
+/// The effect of a settle response on its item.
 #[derive(Debug, PartialEq, Eq)]
 pub enum SettleAck {
-    /// This node has it no more: the journal may forget it.
+    /// The item is finished on this node and may be removed from the journal.
     Over,
-    /// It came back under this newer grant while its results were on their way: they must be settled again.
+    /// The item was leased again while its results were in flight. They must be settled again under
+    /// the new grant.
     Regranted {
-        /// Of the newer grant.
+        /// The new grant's token.
         token: u64,
-        /// Of the newer grant.
+        /// The new grant's lease session.
         session: u64,
     },
-    /// The results were those of an earlier attempt. What the journal has of the item is the next one's.
+    /// The response is for an earlier attempt. The item's journal entry belongs to the current
+    /// attempt.
     Stale,
 }
 
 #[derive(Debug)]
 struct Session {
     id: u64,
-    /// When the youngest request was sent that the leader answered.
+    /// Send time of the latest request that the leader answered.
     confirmed_at: Instant,
 }
 
@@ -119,22 +127,23 @@ struct Session {
 #[derive(Debug)]
 pub struct LeasedItems {
     fence: Duration,
-    /// In order, so that the same inputs give the same requests.
+    /// Ordered, so that the same inputs produce the same requests.
     pub(crate) items: BTreeMap<ItemId, LeasedItem>,
     sessions: HashMap<u32, Session>,
-    /// Handed back under this token, and not yet answered: a stream that reopens may send it once more.
+    /// Tokens of unacknowledged releases. A reopened stream may resend these handouts.
     released: HashMap<ItemId, u64>,
-    /// The last token of items that are no longer in hand, oldest first in `finished_order`.
+    /// The last token of each recently finished item. `finished_order` lists them oldest first.
     finished: HashMap<ItemId, u64>,
     finished_order: VecDeque<(ItemId, u64)>,
-    /// By the serial of the stream: credit that is free again.
+    /// Freed flow-control credit (items, bytes) by stream serial number.
     freed: HashMap<u64, (u32, u64)>,
-    /// Items whose results a journal held: the lease session of their shard waits for them.
+    /// Items with results recovered from the journal. They must be settled before their shard's
+    /// session opens.
     recovered: HashSet<ItemId>,
 }
 
 impl LeasedItems {
-    /// An empty hand that falls silent after `fence` without an answer.
+    /// Creates an empty set that stops sending after `fence` without a response from the leader.
     pub fn new(fence: Duration) -> LeasedItems {
         LeasedItems {
             fence,
@@ -148,12 +157,12 @@ impl LeasedItems {
         }
     }
 
-    /// A new lease session of a shard; `confirmed_at` is when it was asked for.
+    /// Records a shard's new lease session. `confirmed_at` is when it was requested.
     pub fn open_session(&mut self, shard: u32, id: u64, confirmed_at: Instant) {
         self.sessions.insert(shard, Session { id, confirmed_at });
     }
 
-    /// The leader answered what was sent at `sent`.
+    /// Extends a lease session after the leader answered a request sent at `sent`.
     pub fn confirm_session(&mut self, shard: u32, id: u64, sent: Instant) {
         if let Some(session) = self
             .sessions
@@ -164,19 +173,20 @@ impl LeasedItems {
         }
     }
 
-    /// The shard's lease session is dead for good: nothing under it starts DATA or sends a final dot from now on.
+    /// Ends a shard's lease session permanently. None of its items may start DATA or send a final
+    /// dot afterwards.
     pub fn end_session(&mut self, shard: u32) {
         self.sessions.remove(&shard);
     }
 
-    /// The shard's lease session, when it has not been unproved for too long.
+    /// Returns the shard's lease session, if it was confirmed recently enough.
     pub fn live_session(&self, shard: u32, now: Instant) -> Option<u64> {
         let session = self.sessions.get(&shard)?;
         let is_confirmed = now.saturating_duration_since(session.confirmed_at) < self.fence;
         (is_confirmed || planted(Bug::NoFence)).then_some(session.id)
     }
 
-    /// Takes a hand-out in.
+    /// Adds a handout from the queue.
     pub fn accept_handout(
         &mut self,
         item: ItemId,
@@ -192,7 +202,8 @@ impl LeasedItems {
         if self.released.get(&item) == Some(&handout.token) {
             return HandoutOutcome::Known;
         }
-        // Tokens of an item only grow: this grant is settled or handed back, and a leader of before has not heard of it.
+        // An item's tokens only increase, so this grant is already settled or released and comes
+        // from a stale leader.
         if self
             .finished
             .get(&item)
@@ -200,7 +211,8 @@ impl LeasedItems {
         {
             return HandoutOutcome::Known;
         }
-        // A deferral that the queue has, but not yet told us: the next attempt begins.
+        // A newer grant during a pending deferral means the queue has applied the deferral. Start
+        // the next attempt.
         let next = |held: &LeasedItem| {
             held.stage == Stage::Settling && !held.delivered && held.token < handout.token
         };
@@ -215,8 +227,8 @@ impl LeasedItems {
                 held.revoked = true;
                 return HandoutOutcome::Refused;
             }
-            // The queue gave it to us again while we still work on it: go on, under the new token. Whatever took the earlier
-            // grant away does not touch this one.
+            // The item was leased again during the attempt. Continue under the new token, which a
+            // revocation of the earlier grant does not affect.
             held.revoked &= held.token == handout.token;
             (held.token, held.session) = (handout.token, handout.session);
             return HandoutOutcome::Known;
@@ -236,13 +248,13 @@ impl LeasedItems {
             revoked: false,
             withdrawn: false,
         };
-        // The credit of an attempt that is replaced goes back.
+        // Return the credit of any attempt being replaced.
         self.drop_item(item);
         self.items.insert(item, held);
         HandoutOutcome::New
     }
 
-    /// Takes in what the journal says: past the dot or settling, without a stream.
+    /// Restores an item from the journal, past the final dot or settling. It belongs to no stream.
     pub fn restore(&mut self, item: ItemId, request: &v1::SettleRequest, stage: Stage) {
         let recipients = request
             .results
@@ -268,12 +280,13 @@ impl LeasedItems {
         }
     }
 
-    /// The queue has an item's results; true: a journal held them, and the lease session of its shard waits for them.
+    /// Records that an item is settled. Returns `true` if its results came from the journal and
+    /// were blocking its shard's lease session.
     pub fn finish_recovered(&mut self, item: ItemId) -> bool {
         self.recovered.remove(&item)
     }
 
-    /// May a transaction start for it?
+    /// Starts a transaction for an item, if its lease is still valid.
     pub fn begin(&mut self, item: ItemId, now: Instant) -> Result<(), StopReason> {
         if self.is_withdrawn(item) {
             return Err(StopReason::Fenced);
@@ -281,8 +294,8 @@ impl LeasedItems {
         self.advance(item, Stage::Sending, now).map(drop)
     }
 
-    /// May its final dot be sent, or may it go on after one? From here on it counts as perhaps delivered. Gives its token and
-    /// lease session.
+    /// Checks that the final dot, or a further transaction after one, may be sent, and marks the
+    /// item as possibly delivered. Returns its token and lease session.
     pub fn pass_dot(&mut self, item: ItemId, now: Instant) -> Result<(u64, u64), StopReason> {
         self.advance(item, Stage::PastDot, now)
     }
@@ -307,15 +320,15 @@ impl LeasedItems {
         Ok((held.token, held.session))
     }
 
-    /// It waits for another connection.
+    /// Marks an item as waiting for another connection.
     pub fn requeue(&mut self, item: ItemId) {
         if let Some(held) = self.items.get_mut(&item) {
             held.stage = Stage::Queued;
         }
     }
 
-    /// Its results are known; `delivered`: one of them is a success. Gives the token and lease session to settle them
-    /// with; `None`: nobody waits for them.
+    /// Marks an item as settling. `delivered` is whether any result is a success. Returns the token
+    /// and lease session to settle with, or `None` if the item is not leased.
     pub fn begin_settle(&mut self, item: ItemId, delivered: bool) -> Option<(u64, u64)> {
         let held = self.items.get_mut(&item)?;
         held.stage = Stage::Settling;
@@ -323,12 +336,12 @@ impl LeasedItems {
         Some((held.token, held.session))
     }
 
-    /// One item.
+    /// Returns a leased item.
     pub fn get(&self, item: ItemId) -> Option<&LeasedItem> {
         self.items.get(&item)
     }
 
-    /// The queue answered what was settled under `token`.
+    /// Handles the queue's response to a settle request made under `token`.
     pub fn settled(&mut self, item: ItemId, token: u64) -> SettleAck {
         let Some(held) = self.items.get(&item) else {
             return SettleAck::Over;
@@ -349,7 +362,7 @@ impl LeasedItems {
         }
     }
 
-    /// It is no longer ours: its credit is free again.
+    /// Removes an item and frees its flow-control credit.
     pub fn drop_item(&mut self, item: ItemId) -> Option<LeasedItem> {
         let held = self.items.remove(&item)?;
         self.record_finished(item, held.token);
@@ -376,15 +389,16 @@ impl LeasedItems {
         }
     }
 
-    /// It goes back unattempted. Gives shard, token and lease session.
+    /// Removes an item in order to return it unattempted. Returns its shard, token and lease
+    /// session.
     pub fn release(&mut self, item: ItemId) -> Option<(u32, u64, u64)> {
         let held = self.drop_item(item)?;
         self.released.insert(item, held.token);
         Some((held.shard, held.token, held.session))
     }
 
-    /// Its attempt was stopped. Gives shard, token and lease session of the grant that must be handed back: after a revocation
-    /// only one that came since.
+    /// Removes an item whose attempt was stopped. Returns the shard, token and lease session of the
+    /// grant to release. After a revocation, only a newer grant needs releasing.
     pub fn give_up(&mut self, item: ItemId, stop: StopReason) -> Option<(u32, u64, u64)> {
         if stop == StopReason::Revoked && self.items.get(&item)?.revoked {
             self.drop_item(item);
@@ -393,20 +407,21 @@ impl LeasedItems {
         self.release(item)
     }
 
-    /// A grant goes back that is not in hand. It may come once more before the queue has heard of that.
+    /// Records the release of a grant that was never accepted. The queue may resend it before it
+    /// sees the release.
     pub fn refuse(&mut self, item: ItemId, token: u64) {
         self.record_finished(item, token);
         self.released.insert(item, token);
     }
 
-    /// The queue answered a release.
+    /// Handles the queue's response to a release.
     pub fn released(&mut self, item: ItemId) {
         self.released.remove(&item);
     }
 
-    /// A new stream stands in for those that are gone: what they handed out and is still in hand takes of the new one's
-    /// credit, up to its share of items and octets, and gives it back there. Else each new stream would add a whole
-    /// share to what is in hand. Gives what was charged.
+    /// Charges items from closed streams to the new stream `to`, up to its `share` of items and
+    /// bytes. Otherwise each reconnect would add a full share of credit. Returns the amount
+    /// charged.
     pub fn charge_orphans(&mut self, live: &[u64], to: u64, share: (u32, u64)) -> (u32, u64) {
         let (mut items, mut bytes) = (0, 0);
         for held in self.items.values_mut() {
@@ -422,22 +437,22 @@ impl LeasedItems {
         (items, bytes)
     }
 
-    /// Takes the credit that became free, by stream.
+    /// Takes the freed flow-control credit, by stream.
     pub fn take_freed(&mut self) -> HashMap<u64, (u32, u64)> {
         std::mem::take(&mut self.freed)
     }
 
-    /// Items whose credit is free and not yet given.
+    /// Returns the item credit that is freed but not yet returned to the queue.
     pub fn freed_items(&self) -> u32 {
         self.freed.values().map(|(items, _)| items).sum()
     }
 
-    /// All that have not passed their dot.
+    /// Returns the items that have not reached the final dot.
     pub fn before_dot(&self) -> Vec<ItemId> {
         self.items_in_stage(|stage| stage < Stage::PastDot)
     }
 
-    /// All that have, and whose results are not known.
+    /// Returns the items past the final dot whose results are unknown.
     pub fn in_doubt(&self) -> Vec<ItemId> {
         self.items_in_stage(|stage| stage == Stage::PastDot)
     }
@@ -450,26 +465,27 @@ impl LeasedItems {
             .collect()
     }
 
-    /// Another node delivered it, or an operator dropped it.
+    /// Revokes an item that another node delivered or an operator dropped.
     pub fn revoke(&mut self, item: ItemId) {
         if let Some(held) = self.items.get_mut(&item) {
             held.revoked = !planted(Bug::RevokeIgnored);
         }
     }
 
-    /// A new lease session took over an item past the dot, under this token.
+    /// Moves an item past the final dot to a new lease session and token.
     pub fn adopt(&mut self, item: ItemId, token: u64, session: u64) {
         if let Some(held) = self.items.get_mut(&item) {
             (held.token, held.session) = (token, session);
         }
     }
 
-    /// What is held under the shard's lease session `session`, for `Reattach`.
+    /// Lists the items held under a shard's lease session, for `Reattach`.
     pub fn holding(&self, shard: u32, session: u64) -> Vec<v1::HeldItem> {
         self.list(|held| held.shard == shard && held.session == session)
     }
 
-    /// What must stay leased under a new lease session: perhaps delivered, or with results on their way.
+    /// Lists the items that must stay leased under a new session: those possibly delivered or being
+    /// settled.
     pub fn past_dot(&self, shard: u32) -> Vec<v1::HeldItem> {
         let claims = !planted(Bug::ClaimsNothing);
         self.list(|held| held.shard == shard && held.stage >= Stage::PastDot && claims)
@@ -485,12 +501,12 @@ impl LeasedItems {
         .collect()
     }
 
-    /// Items in hand.
+    /// Returns the number of leased items.
     pub fn len(&self) -> usize {
         self.items.len()
     }
 
-    /// Nothing is in hand, and the queue has answered all that was handed back.
+    /// Returns whether no items are leased and all releases are acknowledged.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty() && self.released.is_empty()
     }

@@ -47,43 +47,46 @@ use lost::{LostSessions, OutageLogged};
 use planted::{Mutation as Bug, planted};
 use shard::Shard;
 
-/// How often a lease session is kept alive: three may be lost before the fence.
+/// Keepalive interval for lease sessions. Three keepalives may be lost before the node fences
+/// itself.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Items in hand at most, over all shards: more than are in flight at full speed, few enough to hand back at leaving.
+/// Maximum leased items across all shards. More than are in flight at full speed, but few enough to
+/// release at shutdown.
 pub const LEASED_ITEMS_MAX: u32 = 2_000;
-/// Octets of bodies in hand at most, over all shards.
+/// Maximum body bytes of leased items across all shards.
 pub const LEASED_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// What the queue hands out of each lane of a destination until told otherwise (queue.proto).
+/// Default number of items the queue leases per lane of a destination (`queue.proto`).
 pub const WINDOW_DEFAULT: u32 = 20;
-/// How long a request to open waits for its answer, and a refused shard for its next try.
+/// Delay before retrying a shard that rejected or ended a lease session.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
-/// Destinations whose windows are remembered; those beyond keep the default.
+/// Maximum destinations with a custom window. Further ones use the default.
 const WINDOWS_MAX: usize = 10_000;
-/// Destinations that may back off at once: the queue remembers no more of one delivery node either.
+/// Maximum destinations in backoff at once. Matches the queue's limit per delivery node.
 const BACKOFFS_MAX: usize = 100_000;
 
-/// What the driver has to do.
+/// An action for the I/O driver to perform.
 #[derive(Debug)]
 pub enum Effect {
-    /// Send this to the queue node at the address.
+    /// Send the request to the queue node at the address.
     Send(String, Request),
-    /// Deliver this.
+    /// Deliver the item leased from this shard.
     Work(u32, Box<v1::Handout>),
-    /// Settle this, which the journal knew of an item: the item is still ours, or some of its recipients have the mail.
+    /// Settle results recovered from the journal. Either the item is still leased, or some
+    /// recipients were delivered.
     SettleRecovered(v1::SettleRequest),
-    /// The journal's item is no longer ours: forget it.
+    /// Remove an item from the journal because it is no longer leased.
     Forget(ItemId),
-    /// A person wants the mail of these destinations tried now.
+    /// An operator asked to retry these destinations now.
     TryNow(Vec<String>),
-    /// Hand this grant back.
+    /// Return a lease grant to the queue unattempted.
     Release {
-        /// Its shard.
+        /// The shard that owns the item.
         shard: u32,
-        /// Which.
+        /// The item to release.
         item: ItemId,
-        /// Of the grant.
+        /// The grant's token.
         token: u64,
-        /// Of the grant.
+        /// The grant's lease session.
         session: u64,
     },
 }
@@ -91,32 +94,33 @@ pub enum Effect {
 #[derive(Debug)]
 struct Link {
     serial: u64,
-    /// Credit to be given.
+    /// Flow-control credit not yet sent to the queue node.
     items: u32,
     bytes: u64,
-    /// What its queue node has not heard yet of destinations.
+    /// Destination hints not yet sent.
     hints: Hints,
-    /// The latest word for each lane among those hints; `None` wakes it.
+    /// The latest pause for each lane in `hints`. `None` wakes the lane.
     parks: HashMap<Lane, Option<Pause>>,
 }
 
-/// The leases of this node.
+/// Manages this node's lease sessions, streams and flow-control credit.
 #[derive(Debug)]
 pub struct Leases {
     keepalive_every: Duration,
-    /// Items that it may have in hand, over all shards.
+    /// Maximum leased items across all shards.
     items_max: u32,
     shards: Vec<Shard>,
     links: BTreeMap<String, Link>,
     last_serial: u64,
-    /// Of the last OpenSession, over all shards.
+    /// Sequence number of the last `OpenSession`, across all shards.
     last_open: u64,
     nodes: u32,
     windows: HashMap<String, u32>,
     backoffs: HashMap<String, (Instant, Pause)>,
-    /// When `backoffs` was last cleared of what is over.
+    /// When expired entries were last removed from `backoffs`.
     pruned: Option<Instant>,
-    /// Items that only the journal knows, until the new lease session says whether it kept them.
+    /// Items recovered from the journal, by shard, until the new lease session reports whether it
+    /// kept them.
     recovered: HashMap<u32, Vec<(ItemId, v1::SettleRequest)>>,
     leaving: bool,
     lost_sessions: LostSessions,
@@ -125,7 +129,8 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// Without shards: the topology brings them. `items_max`: items in hand at most, usually [`LEASED_ITEMS_MAX`].
+    /// Creates a manager with no shards until the topology is set. `items_max` limits leased items
+    /// and is usually [`LEASED_ITEMS_MAX`].
     pub fn new(keepalive_every: Duration, items_max: u32) -> Leases {
         Leases {
             keepalive_every,
@@ -145,12 +150,13 @@ impl Leases {
         }
     }
 
-    /// The journal's results of this shard go before its first lease session.
+    /// Registers a journal result that must be settled before the shard's first lease session
+    /// opens.
     pub fn add_recovered_result(&mut self, shard: u32) {
         self.shard(shard).recovered_results += 1;
     }
 
-    /// One of those results has its outcome.
+    /// Records that one of a shard's journal results has been settled.
     pub fn recovered_result_settled(&mut self, shard: u32) {
         let shard = self.shard(shard);
         shard.recovered_results = shard.recovered_results.saturating_sub(1);
@@ -161,7 +167,8 @@ impl Leases {
         self.crashed_on = Some(message);
     }
 
-    /// The journal knows an item past its dot; it is in the hand as such.
+    /// Registers a journal item that is past its final dot. It must already be among the leased
+    /// items.
     pub fn add_recovered_item(&mut self, shard: u32, item: ItemId, if_lost: v1::SettleRequest) {
         self.recovered
             .entry(shard)
@@ -169,7 +176,8 @@ impl Leases {
             .push((item, if_lost));
     }
 
-    /// Who leads, by shard, and how many queue nodes share this node's credit. Gives the addresses to have streams to.
+    /// Updates the shard leaders and the number of queue nodes that share this node's credit.
+    /// Returns the addresses that need a stream.
     pub fn topology(&mut self, leaders: &[(u32, Option<String>)], nodes: usize) -> Vec<String> {
         self.nodes = u32::try_from(nodes).unwrap_or(u32::MAX).max(1);
         for (shard, leader) in leaders {
@@ -190,7 +198,8 @@ impl Leases {
         addresses
     }
 
-    /// A stream to a queue node stands. Gives its serial. What is in hand of streams that are gone is charged to it.
+    /// Registers a new stream to a queue node and returns its serial number. Items from closed
+    /// streams are charged to its credit.
     pub fn link_up(&mut self, address: &str, leased: &mut LeasedItems) -> u64 {
         self.last_serial += 1;
         let share = (
@@ -215,7 +224,7 @@ impl Leases {
         self.last_serial
     }
 
-    /// The stream with this serial is gone.
+    /// Removes the stream with this serial number.
     pub fn link_down(&mut self, address: &str, serial: u64) {
         if self
             .links
@@ -234,17 +243,17 @@ impl Leases {
         }
     }
 
-    /// No new work from now on: no lease session is opened and no credit is given.
+    /// Starts draining: no more lease sessions are opened and no more credit is granted.
     pub fn leave(&mut self) {
         self.leaving = true;
     }
 
-    /// It was told to leave.
+    /// Returns whether the node is draining.
     pub fn is_leaving(&self) -> bool {
         self.leaving
     }
 
-    /// This much of a stream's credit is free again.
+    /// Returns freed flow-control credit to a stream.
     fn return_credit(&mut self, serial: u64, items: u32, bytes: u64) {
         let most = self.items_max;
         if let Some(link) = self.links.values_mut().find(|link| link.serial == serial) {
@@ -253,8 +262,8 @@ impl Leases {
         }
     }
 
-    /// What time it is: fences, opens, reattaches, keeps alive, gives credit. Called after every input and at
-    /// short intervals.
+    /// Runs timers: fences, opens, reattaches and renews sessions, and grants credit. Call after
+    /// every input and at short intervals.
     pub fn tick(&mut self, leased: &mut LeasedItems, now: Instant, out: &mut Vec<Effect>) {
         for number in 0..self.shards.len() {
             self.tick_shard(number, leased, now, out);
@@ -270,7 +279,8 @@ impl Leases {
             self.lost_sessions.record_recovery(now);
         }
         for (address, link) in &mut self.links {
-            // The first credit goes out with the first open lease session: until then nothing could be handed out.
+            // Credit is sent only once a lease session is open, since nothing can be leased before
+            // that.
             let open = self
                 .shards
                 .iter()
@@ -287,7 +297,7 @@ impl Leases {
         }
     }
 
-    /// What came on the stream with this serial.
+    /// Handles an event from the stream with this serial number.
     pub fn handle_event(
         &mut self,
         serial: u64,
@@ -362,14 +372,14 @@ impl Leases {
         }
     }
 
-    /// Every known shard has a lease session.
+    /// Returns whether every known shard has a lease session.
     pub fn ready(&self) -> bool {
         !self.leaving
             && !self.shards.is_empty()
             && self.shards.iter().all(|shard| shard.session.is_some())
     }
 
-    /// Delivery nodes that share the work, this one among them.
+    /// Returns the number of delivery nodes sharing the work, including this one.
     pub fn delivery_nodes(&self) -> u32 {
         let told = self.shards.iter().map(|shard| shard.delivery_nodes);
         told.max().unwrap_or_default().max(1)

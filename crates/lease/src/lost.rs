@@ -1,25 +1,26 @@
-//! Lease sessions that ended unasked: a log has one line when the first one ends, and one when every shard has one again.
+//! Logs unexpected lease session losses: one line for the first loss, and one when every shard has
+//! a session again.
 
 use std::time::Instant;
 
-/// What has ended since every shard had a lease session.
+/// Lease sessions lost since every shard last had one.
 #[derive(Debug, Default)]
 pub(super) struct LostSessions {
     since: Option<Instant>,
     sessions: u32,
 }
 
-/// Whether one line says of all that the queue is away.
+/// Whether a complete queue outage has already been logged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OutageLogged {
-    /// No stream to any queue node stands, and the log says so.
+    /// No stream to any queue node is open, which is logged elsewhere.
     Yes,
-    /// Others are reached.
+    /// At least one queue node is reachable.
     No,
 }
 
 impl LostSessions {
-    /// One more has ended. What it held is handed to whoever has the next one.
+    /// Records a lost lease session. Its items go to whichever node leases them next.
     pub(super) fn record_loss(
         &mut self,
         outage_logged: OutageLogged,
@@ -43,7 +44,8 @@ impl LostSessions {
         );
     }
 
-    /// Every shard has one; how many had ended, where any had.
+    /// Records that every shard has a session again. Returns the number lost, if the loss was
+    /// logged.
     pub(super) fn record_recovery(&mut self, now: Instant) -> Option<u32> {
         let sessions = std::mem::take(&mut self.sessions);
         let since = self.since.take()?;

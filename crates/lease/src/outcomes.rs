@@ -1,6 +1,8 @@
-//! What follows the outcome of an attempt: what the journal must know before the queue hears of it, what it may forget afterwards, and
-//! which grants go back. The order of these steps is what keeps a restart from sending mail twice, so every driver takes them from here;
-//! what they return is to be settled with the queue until it answers.
+//! The steps that follow a delivery attempt: what is journaled before the queue is told, what is
+//! removed afterwards, and which leases are released.
+//!
+//! Their order prevents duplicate delivery after a restart, so every driver must use these
+//! functions. Requests they return must be retried until the queue responds.
 
 use std::fmt::Display;
 use std::ops::DerefMut;
@@ -12,50 +14,51 @@ use crate::planted::{Mutation as Bug, planted};
 use crate::transaction::{NextStep, TransactionEnd, next_step};
 use crate::{ItemId, LeasedItems, Leases, SettleAck, Stage, StopReason, any_delivered};
 
-/// The journal of a delivery node: what a restart knows of items past their final dot.
+/// A delivery node's persistent record of items past their final dot.
 pub trait Journal {
-    /// Why its disk refused.
+    /// The error type for failed writes.
     type Error: Display;
 
-    /// The final dot of an item is about to be sent; `if_lost` are the results to settle if the reply never becomes known.
+    /// Records that an item's final dot is about to be sent. `if_lost` holds the results to settle
+    /// if the reply is lost.
     ///
     /// # Errors
-    /// The dot must then not be sent.
+    /// On error, the dot must not be sent.
     fn record_final_dot(&mut self, if_lost: &v1::SettleRequest) -> Result<(), Self::Error>;
 
-    /// Whether the final dot of an item may have gone out.
+    /// Returns whether an item's final dot may have been sent.
     fn contains_item(&self, item: ItemId) -> bool;
 
-    /// What a restart would settle of an item.
+    /// Returns the results that a restart would settle for an item.
     fn stored_results(&self, item: ItemId) -> Option<v1::SettleRequest>;
 
-    /// The results of an item.
+    /// Records an item's results.
     ///
     /// # Errors
-    /// They are not safe from the death of this process.
+    /// The results would not survive a crash.
     fn record_results(&mut self, results: &v1::SettleRequest) -> Result<(), Self::Error>;
 
-    /// The item need not be known any more.
+    /// Removes an item from the journal.
     ///
     /// # Errors
-    /// A restart settles it once more.
+    /// A restart will settle the item again.
     fn remove_item(&mut self, item: ItemId) -> Result<(), Self::Error>;
 }
 
-/// Where a node has its items and its journal. Each is borrowed for one change at a time: who asks what is in hand never waits for the
-/// disk.
+/// Access to a node's leased items and journal. Each is borrowed for one change at a time, so that
+/// readers of the leased items never wait for the disk.
 pub trait Stores {
-    /// What a restart knows.
+    /// The journal type.
     type Journal: Journal;
 
-    /// The items in hand.
+    /// Borrows the leased items.
     fn leased(&mut self) -> impl DerefMut<Target = LeasedItems>;
 
-    /// The journal.
+    /// Borrows the journal.
     fn journal(&mut self) -> impl DerefMut<Target = Self::Journal>;
 }
 
-/// Why a final dot is held back.
+/// Why a final dot must not be sent.
 #[derive(Debug, PartialEq, Eq)]
 pub enum FinalDotError<E> {
     /// The item may not be sent by this node.
@@ -64,14 +67,15 @@ pub enum FinalDotError<E> {
     Journal(E),
 }
 
-/// What an answer of the queue leaves to do.
+/// The action required after a settle response.
 #[derive(Debug, PartialEq)]
 pub enum SettleFollowUp {
-    /// The item came back under a newer grant while its results were on their way: this is to be settled.
+    /// The item was leased again while its results were in flight. Send this request.
     Resettle(Box<v1::SettleRequest>),
-    /// Nothing. `first`: it was a result for which the lease session of its shard waits ([`Leases::recovered_result_settled`]).
+    /// Nothing more to settle.
     Over {
-        /// See there.
+        /// Whether this was a journal result that blocked its shard's lease session
+        /// ([`Leases::recovered_result_settled`]).
         first: bool,
     },
 }
@@ -79,14 +83,14 @@ pub enum SettleFollowUp {
 /// Whether a leased item gets an attempt.
 #[derive(Debug, PartialEq)]
 pub enum Admission {
-    /// It may wait for a connection.
+    /// The item may wait for a connection.
     Admitted,
-    /// It goes back untried, with this request if the node still has its grant.
+    /// The item is released unattempted, with this request if the node still holds its lease.
     Released(Option<v1::SettleRequest>),
 }
 
-/// Decides on an item before it waits for a connection. A node that is `leaving` starts no attempt, and hands the item back at once so
-/// that another node need not wait for the lease to expire.
+/// Decides on an item before it waits for a connection. A node that is `leaving` starts no attempt,
+/// and hands the item back at once so that another node need not wait for the lease to expire.
 pub fn admit(node: &mut impl Stores, item: ItemId, leaving: bool) -> Admission {
     match leaving && !planted(Bug::StartsWhileLeaving) {
         true => Admission::Released(give_up(node, item, StopReason::Fenced)),
@@ -94,7 +98,8 @@ pub fn admit(node: &mut impl Stores, item: ItemId, leaving: bool) -> Admission {
     }
 }
 
-/// May the final dot be sent? `if_lost`: the results while the reply is unknown, without a grant. The journal has them before.
+/// Checks the lease and journals `if_lost` before the final dot is sent. `if_lost` holds the
+/// results to use if the reply is lost, without token or session.
 ///
 /// # Errors
 /// [`FinalDotError`]: the transaction must end without the dot.
@@ -117,9 +122,9 @@ pub fn pass_dot<S: Stores>(
     Ok(grant)
 }
 
-/// Decides what follows a transaction, and prepares it: an item that needs another connection is queued again, and the journal gets the
-/// results before another transaction. If that transaction may not begin, the results are to be settled. `request` gives them as the
-/// journal keeps them, without a grant.
+/// Decides and prepares the step after a transaction. An item that needs another connection is
+/// requeued. Before another transaction, the results are journaled; if it may not start, they must
+/// be settled. \n`request` builds the results for the journal, without token or session.
 pub fn after_transaction(
     node: &mut impl Stores,
     item: ItemId,
@@ -145,17 +150,17 @@ pub fn after_transaction(
     }
 }
 
-/// The last requests of a node that leaves, in the order in which they are sent.
+/// The final requests of a node that is shutting down, in sending order.
 #[derive(Debug)]
 pub struct ShutdownRequests {
-    /// Items before their final dot go back untried.
+    /// Releases for items that have not reached the final dot.
     pub releases: Vec<v1::SettleRequest>,
-    /// Items past their final dot are settled as perhaps delivered.
+    /// Results for items past the final dot, which may have been delivered.
     pub in_doubt: Vec<v1::SettleRequest>,
 }
 
-/// Ends all attempts of a node that leaves, after its connections are cut. An item past its final dot is never handed back: another node
-/// would send it again at once.
+/// Ends all attempts at shutdown, after connections are closed. An item past its final dot is never
+/// released, because another node would resend it immediately.
 pub fn leave(node: &mut impl Stores) -> ShutdownRequests {
     let items = node.leased().before_dot().into_iter();
     let handed_back = items
@@ -169,11 +174,11 @@ pub fn leave(node: &mut impl Stores) -> ShutdownRequests {
     }
 }
 
-/// May another transaction of the same attempt begin? The item counts as past its final dot, and
-/// the journal gets `results` (without a grant) first, so that a restart repeats no delivery.
+/// Prepares a further transaction in the same attempt. Marks the item as past its final dot and
+/// journals `results` (without token or session), so that a restart repeats no delivery.
 ///
 /// # Errors
-/// [`FinalDotError`]: what is known is to be settled ([`finish`]).
+/// [`FinalDotError`]: settle the results known so far ([`finish`]).
 fn begin_next_transaction<S: Stores>(
     node: &mut S,
     item: ItemId,
@@ -190,11 +195,11 @@ fn begin_next_transaction<S: Stores>(
         .map_err(FinalDotError::Journal)
 }
 
-/// Another host is asked for an item that nobody has. The one before said no, also where it was after the final dot: nothing is in doubt
-/// any more.
+/// Prepares to try another host for an undelivered item. The previous host rejected it, so nothing
+/// is in doubt, even after a final dot.
 ///
 /// # Errors
-/// [`StopReason`]: no transaction may begin ([`give_up`]).
+/// [`StopReason`]: no transaction may start ([`give_up`]).
 pub fn begin_next_host(
     node: &mut impl Stores,
     item: ItemId,
@@ -206,7 +211,8 @@ pub fn begin_next_host(
     leased.begin(item, now)
 }
 
-/// The results of an attempt are known (`results`, without a grant). `None`: nobody waits for them.
+/// Ends an attempt and returns its settle request. `results` has no token or session yet. Returns
+/// `None` if the item is no longer leased.
 pub fn finish(
     node: &mut impl Stores,
     item: ItemId,
@@ -221,8 +227,7 @@ pub fn finish(
     Some(journal_results(node, with_grant(grant, results)))
 }
 
-/// Results that go to the queue under the grant that they name: the journal has them before, where a restart could else send the mail
-/// again.
+/// Journals a settle request before it is sent, if a restart could otherwise resend the message.
 pub fn journal_results(node: &mut impl Stores, results: v1::SettleRequest) -> v1::SettleRequest {
     if let Some(item) = ItemId::from_wire(results.item.as_ref()) {
         let mut journal = node.journal();
@@ -236,12 +241,13 @@ pub fn journal_results(node: &mut impl Stores, results: v1::SettleRequest) -> v1
     results
 }
 
-/// The connection of an item was cut after its final dot. What a restart would settle of it is settled now: it was perhaps delivered,
-/// and waits. Left to its lease session it would be due elsewhere at once when that runs out.
+/// Settles an item whose connection was closed after the final dot, using its journaled results:
+/// possibly delivered, retry later. If its lease expired instead, another node would retry it
+/// immediately.
 pub fn end_in_doubt(node: &mut impl Stores, item: ItemId) -> Option<v1::SettleRequest> {
     let kept = node.journal().stored_results(item);
     let Some(kept) = kept.filter(|_| !planted(Bug::DoubtHandedBack)) else {
-        // No dot leaves before it is in the journal.
+        // A final dot is always journaled first, so none was sent.
         return give_up(node, item, StopReason::Fenced);
     };
     let results = finish(node, item, kept)?;
@@ -253,7 +259,7 @@ pub fn end_in_doubt(node: &mut impl Stores, item: ItemId) -> Option<v1::SettleRe
     Some(results)
 }
 
-/// Stops working on an item: hands it back, or, when it is no longer ours, forgets it.
+/// Abandons an attempt. Releases the item, or forgets it if its lease was revoked.
 pub fn give_up(
     node: &mut impl Stores,
     item: ItemId,
@@ -267,7 +273,7 @@ pub fn give_up(
     Some(release(shard, item, (token, session)))
 }
 
-/// The queue had an outcome for what it was asked.
+/// Handles the queue's response to a settle or release request.
 pub fn handle_settle_response(
     node: &mut impl Stores,
     request: v1::SettleRequest,
@@ -285,7 +291,7 @@ pub fn handle_settle_response(
         SettleAck::Regranted { token, session } => {
             SettleFollowUp::Resettle(Box::new(with_grant((token, session), request)))
         }
-        // What the journal has of the item is the next attempt's.
+        // The item's journal entry belongs to the current attempt.
         SettleAck::Stale => over,
         SettleAck::Over => {
             forget(node, item);
@@ -295,15 +301,16 @@ pub fn handle_settle_response(
     }
 }
 
-/// The journal need not know of the item any more.
+/// Removes an item from the journal, logging any failure.
 pub fn forget(node: &mut impl Stores, item: ItemId) {
     if let Err(error) = node.journal().remove_item(item) {
         tracing::warn!(%item, %error, "the journal keeps a settled item; a restart will settle it once more");
     }
 }
 
-/// Takes up what an earlier process left in the journal: `unsettled`, the results that may not have reached the queue, and `past_dot`, what
-/// holds of items whose replies are unknown. Gives what is to be settled before the first lease sessions.
+/// Restores the journal of a previous process. `unsettled` holds results that may not have reached
+/// the queue, and `past_dot` the fallback results of items whose replies are unknown. Returns the
+/// requests to settle before lease sessions open.
 pub fn restore_journal(
     leased: &mut LeasedItems,
     leases: &mut Leases,
@@ -328,7 +335,7 @@ pub fn restore_journal(
     first
 }
 
-/// A grant goes back: the item counts no attempt and is due at once.
+/// Builds a request that releases a lease. No attempt is counted and the item is due immediately.
 pub fn release(shard: u32, item: ItemId, (token, session): (u64, u64)) -> v1::SettleRequest {
     v1::SettleRequest {
         shard,

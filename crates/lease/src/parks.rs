@@ -1,7 +1,8 @@
-//! Parked lanes: a node that holds enough of a tenant's mail for a destination asks one shard for no more of it.
+//! Lane parking. A node that holds enough of a tenant's mail for a destination asks one shard to
+//! stop leasing more.
 //!
-//! Unlike a back-off, a park is said once and then forgotten. The queue forgets it with the stream, and hands the lane out
-//! again; a node that still has no room then parks it again.
+//! Unlike a backoff, a park is sent once and not remembered. The queue drops it when the stream
+//! closes, and a node that is still full then parks the lane again.
 
 use std::sync::Arc;
 
@@ -11,28 +12,28 @@ use super::Leases;
 use crate::Pause;
 use crate::hints::Hint;
 
-/// Lanes whose parks may wait for room on one stream: the queue keeps no more of one lease session either.
+/// Maximum unsent parks per stream. Matches the queue's limit per lease session.
 pub(super) const PENDING_PARKS_MAX: usize = 100_000;
 
-/// The same together with wakes. A park that is left out costs a handout, but a wake that is left out leaves mail waiting until
-/// the park ends, so there is room for the wake of each.
+/// Maximum unsent parks and wakes combined. A dropped park costs only a handout, but a dropped wake
+/// delays mail until the park ends, so every park has room for its wake.
 const PENDING_LANE_HINTS_MAX: usize = 2 * PENDING_PARKS_MAX;
 
 /// One tenant's mail of one class for one destination, on one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Lane {
-    /// Where it waits.
+    /// The shard that holds the mail.
     pub shard: u32,
-    /// Where it goes.
+    /// The mail's destination.
     pub destination: Arc<str>,
-    /// Whose it is.
+    /// The tenant that owns the mail.
     pub tenant: Arc<str>,
-    /// As its handouts name it.
+    /// The traffic class, as named in handouts.
     pub class: Arc<str>,
 }
 
 impl Lane {
-    /// What the queue is told.
+    /// Builds the request that parks or wakes this lane.
     pub(super) fn to_busy_hint(&self, pause: Option<Pause>) -> v1::DestinationBusy {
         let ms = pause.as_ref().map_or(0, |pause| pause.duration.as_millis());
         v1::DestinationBusy {
@@ -50,8 +51,8 @@ impl Lane {
 }
 
 impl Leases {
-    /// Nothing of a lane is wanted for so long, from when its shard's leader is told; `None` wakes it. The latest word for a
-    /// lane counts. Without a stream to that leader nothing is said.
+    /// Parks a lane for `pause`, counted from when the shard's leader is told. `None` wakes it. The
+    /// latest call for a lane wins. Does nothing without a stream to that leader.
     pub fn park(&mut self, lane: Lane, pause: Option<Pause>) {
         let shard = self.shards.get(lane.shard as usize);
         let leader = shard.and_then(|shard| shard.leader.as_ref());

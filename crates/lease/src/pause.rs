@@ -1,26 +1,27 @@
-//! Why a delivery node leaves hosts alone for a while.
+//! Backoffs from next hops, and their causes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a next hop is left alone, and why.
+/// A backoff from a next hop.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pause {
-    /// How long, from the moment when it was said.
+    /// The duration, counted from when the backoff is reported.
     pub duration: Duration,
-    /// For whom only the cause counts.
+    /// The machine-readable cause.
     pub cause: PauseCause,
-    /// The same for people: what its hosts said, or what happened.
+    /// The human-readable cause: the hosts' reply or the error.
     pub text: Arc<str>,
 }
 
-/// Why a next hop is left alone. A person who mended the cause may end the pause, unless the next hop asked for it.
+/// The cause of a backoff. An operator who fixed the cause may end the backoff, unless the next hop
+/// requested it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PauseCause {
     /// No host can be reached.
     Unreachable,
-    /// It refuses us as we are set up, or ends connections.
+    /// The next hop rejects this relay's setup, or drops connections.
     Refused,
-    /// It said "later" itself: it is left alone until then.
+    /// The next hop asked this relay to try later.
     Asked,
 }

@@ -1,32 +1,32 @@
-//! Bugs of a delivery node's rules that the simulator must find. They exist only behind the feature `planted-bugs`; without it, asking
-//! for one is a constant `false`.
+//! Deliberate delivery node bugs that the simulator must detect. Without the `planted-bugs`
+//! feature, every check is a constant `false`.
 
-/// A bug of a delivery node.
+/// A deliberate bug in a delivery node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Mutation {
-    /// A node that nobody answers sends final dots all the same.
+    /// Final dots are sent although the leader has stopped responding.
     NoFence,
-    /// An answer to a keepalive counts from when it came, not from when its question was sent.
+    /// A keepalive counts from when its response arrived instead of when it was sent.
     ProvedByAnswer,
-    /// The answer to any OpenSession counts, not only that to the last one.
+    /// The response to any `OpenSession` is accepted, not only to the latest.
     AnyOpen,
-    /// A grant is forgotten as soon as it is settled or handed back.
+    /// A lease grant is forgotten as soon as it is settled or released.
     ForgetsGrants,
-    /// What the queue takes back is sent all the same.
+    /// Revoked items are still sent.
     RevokeIgnored,
     /// An item of a former lease session is sent under the one that lives.
     AnySession,
-    /// An answer to the results of an earlier attempt counts for the next one.
+    /// A settle response for an earlier attempt ends the current one.
     EndsNextAttempt,
-    /// What is past its final dot is not named when a new lease session is asked for.
+    /// Items past their final dot are not claimed when opening a new lease session.
     ClaimsNothing,
-    /// A final dot is sent, and the journal does not know of it.
+    /// A final dot is sent without being journaled.
     DotUnwritten,
-    /// Results are on their way to the queue, and the journal does not have them.
+    /// Results are sent to the queue without being journaled.
     ResultsUnwritten,
-    /// A node that leaves hands back what is past its final dot.
+    /// Items past their final dot are released at shutdown.
     DoubtHandedBack,
-    /// An item goes back that some of its recipients have.
+    /// A partially delivered item is released.
     PartHandedBack,
     /// A delivery node that is leaving starts an attempt.
     StartsWhileLeaving,
@@ -50,7 +50,7 @@ mod cell {
         static PLANTED: Cell<Option<Mutation>> = const { Cell::new(None) };
     }
 
-    /// Plants a bug in the rules that this thread runs from now on, or none.
+    /// Enables a bug on the current thread, or disables it with `None`.
     pub fn plant(mutation: Option<Mutation>) {
         PLANTED.set(mutation);
     }

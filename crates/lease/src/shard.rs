@@ -1,4 +1,4 @@
-//! One shard as its node sees it: which stream knows of its lease session, and what time makes of that.
+//! Per-shard lease session state and timers on a delivery node.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -9,32 +9,32 @@ use v1::lease_request::What as Request;
 use super::{Effect, Leases};
 use crate::LeasedItems;
 
-/// How long an unanswered OpenSession is waited for before it is sent again: longer than an election.
+/// Timeout before an unanswered `OpenSession` is resent. Longer than an election.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// What is known of one shard.
+/// A delivery node's state for one shard.
 #[derive(Debug, Default)]
 pub(super) struct Shard {
     pub(super) leader: Option<String>,
-    /// The serial of the stream that knows of the lease session.
+    /// Serial number of the stream that the lease session is attached to.
     pub(super) link: Option<u64>,
     pub(super) session: Option<u64>,
-    /// The last OpenSession: its sequence, and when it was sent. Only its answer counts: an earlier one that commits later,
-    /// or before, opens a lease session that this one ends.
+    /// Sequence number and send time of the latest `OpenSession`. Only its response counts, because
+    /// it ends any session opened by an earlier request, whichever commits first.
     pub(super) opening: Option<(u64, Instant)>,
     pub(super) retry_at: Option<Instant>,
     pub(super) sequence: u64,
     pub(super) last_keepalive: Option<Instant>,
     pub(super) unanswered: VecDeque<(u64, Instant)>,
-    /// Results of the journal that must reach the queue before a lease session is opened.
+    /// Number of journal results that must be settled before a lease session is opened.
     pub(super) recovered_results: usize,
-    /// Delivery nodes that share its work, as its leader last said; 0: it has not.
+    /// Number of delivery nodes, as last reported by the shard's leader, or 0 if unknown.
     pub(super) delivery_nodes: u32,
-    /// This process has had a lease session here.
+    /// Whether this process has had a lease session on this shard.
     pub(super) was_open: bool,
 }
 
 impl Leases {
-    /// Fences, opens, reattaches or keeps alive.
+    /// Fences, opens, reattaches or renews one shard's lease session as needed.
     pub(super) fn tick_shard(
         &mut self,
         number: usize,

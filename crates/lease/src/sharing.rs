@@ -1,4 +1,5 @@
-//! Which leased items may share a DKIM signature: those of one message and one owner that leave in one form.
+//! Decides which leased items may share a DKIM signature: those with the same message, owner and
+//! outgoing form.
 
 use std::sync::Arc;
 
@@ -7,8 +8,8 @@ use proto::v1;
 
 use crate::planted::{Mutation as Bug, planted};
 
-/// Items with equal scopes share their signatures. The tenant selects the keys, and any of its principals may use them, so the
-/// principal's name does not matter.
+/// Items with equal scopes share their signatures. The tenant selects the keys, and any of its
+/// principals may use them, so the principal's name does not matter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SignatureScope {
     message: Ulid,
@@ -17,7 +18,7 @@ pub struct SignatureScope {
 }
 
 impl SignatureScope {
-    /// The scope of a handout of `message`.
+    /// Returns the scope for a handout of `message`.
     pub fn for_handout(message: Ulid, handout: &v1::Handout) -> SignatureScope {
         let facts = handout.message.as_ref();
         let mut scope = SignatureScope {
@@ -39,12 +40,13 @@ impl SignatureScope {
 /// Header fields that no signature covers, because the next hop writes them itself.
 pub type RewrittenFields = Arc<[Arc<str>]>;
 
-/// The signatures of one scope. A signed message is converted alike for all next hops, so its forms differ only in [`RewrittenFields`].
+/// The signatures of one scope. A signed message is converted alike for all next hops, so its forms
+/// differ only in [`RewrittenFields`].
 #[derive(Debug, Default)]
 pub struct SignatureForms<T>(Vec<(RewrittenFields, Arc<T>)>);
 
 impl<T: Default> SignatureForms<T> {
-    /// The slot for the signature that leaves these fields out, created on first use.
+    /// Returns the slot for the signature that omits these fields, creating it on first use.
     pub fn slot_excluding(&mut self, rewritten: &RewrittenFields) -> Arc<T> {
         let any = planted(Bug::SignatureOfAnyForm);
         if let Some((_, known)) = self.0.iter().find(|(fields, _)| fields == rewritten || any) {

@@ -1,4 +1,5 @@
-//! Conversations between the lease side and a queue node: what is sent, and when the node falls silent.
+//! Tests of the lease protocol with a queue node: the requests sent, and when the node fences
+//! itself.
 
 use super::*;
 use crate::FENCE_TIMEOUT;
@@ -37,7 +38,7 @@ impl Harness {
         }
     }
 
-    /// A node whose lease session 5 of shard 0 is open.
+    /// Creates a node with lease session 5 open on shard 0.
     fn open() -> Harness {
         let mut world = Harness::new();
         world.set_leader(QUEUE);
@@ -82,7 +83,7 @@ impl Harness {
     }
 }
 
-/// An effect in a few words.
+/// Formats an effect as a short string.
 fn describe_effect(effect: &Effect) -> String {
     let list = |holding: &[v1::HeldItem]| {
         let mut held: Vec<_> = holding
@@ -134,7 +135,7 @@ fn describe_effect(effect: &Effect) -> String {
     }
 }
 
-/// The answer to the first OpenSession.
+/// Builds the response to the first `OpenSession`.
 fn opened(session: u64, kept: &[(u32, u64)]) -> Event {
     answered(1, session, kept)
 }
@@ -178,10 +179,10 @@ fn fence_timeout_ends_session_permanently() {
     for sequence in 1..=3 {
         assert_eq!(world.advance(5 * SECOND), [format!("keepalive {sequence}")]);
     }
-    // What is past its dot is named when a new lease session is asked for; what never began is not.
+    // Only items past their final dot are claimed when opening a new lease session.
     assert_eq!(world.advance(5 * SECOND), ["open [1@7!]"]);
     assert!(world.leased.begin(item(2), world.now).is_err());
-    // An answer to an old keepalive does not wake it up again.
+    // A response to an old keepalive does not revive the session.
     assert!(world.receive(kept(3)).is_empty());
     assert!(world.leased.begin(item(2), world.now).is_err());
     assert!(!world.leases.ready());
@@ -198,7 +199,7 @@ fn keepalive_counts_from_send_time() {
     let mut world = Harness::open();
     world.advance(5 * SECOND);
     world.advance(5 * SECOND);
-    // The answer to the first comes late.
+    // The response to the first keepalive arrives late.
     world.receive(kept(1));
     world.now += 14 * SECOND;
     assert!(world.leased.live_session(0, world.now).is_some());
@@ -226,7 +227,7 @@ fn session_reattaches_to_new_leader_with_leased_items() {
         world.link(OTHER),
         ["reattach 5 [1@7 2@8!]", "keepalive 1", "credit"]
     );
-    // It does not lead yet, or no more: asked again a little later.
+    // After `NotLeader`, the request is retried shortly.
     assert!(
         world
             .receive(Event::NotLeader(v1::NotLeader::default()))
@@ -236,13 +237,13 @@ fn session_reattaches_to_new_leader_with_leased_items() {
         world.advance(RETRY_AFTER),
         ["reattach 5 [1@7 2@8!]", "keepalive 2"]
     );
-    // It sends once more what it knows not to be held; what is held is not begun twice.
+    // The leader resends a handout. An item that is already leased is not started twice.
     assert_eq!(world.receive(work(1, 7)), ["credit 1"]);
     assert_eq!(world.receive(work(3, 9)), ["work 3@9"]);
 }
 
-/// A leader was stopped (SIGSTOP) between the commit of a grant and its hand-out. Its successor gave the item, which was
-/// delivered and settled; then the old one went on, its streams still open, and handed the item out as well.
+/// A leader is paused (SIGSTOP) between committing a grant and sending it. Its successor leases the
+/// item, which is delivered and settled. The old leader then resumes and sends the handout too.
 #[test]
 fn handouts_from_deposed_leader_are_ignored() {
     let mut world = Harness::open();
@@ -282,7 +283,7 @@ fn a_session_that_the_queue_ended_is_replaced() {
     assert!(world.receive(ended.clone()).is_empty());
     assert!(world.leased.begin(item(1), world.now).is_err());
     assert_eq!(world.advance(RETRY_AFTER), ["open []"]);
-    // A hand-out of the dead session that was still on its way goes back.
+    // An in-flight handout of the dead session is released.
     assert_eq!(world.receive(work(2, 8)), ["release 2@8"]);
 }
 
@@ -291,7 +292,8 @@ fn only_latest_open_session_response_counts() {
     let mut world = Harness::new();
     world.set_leader(QUEUE);
     assert_eq!(world.link(QUEUE), ["open []"]);
-    // No answer for so long that it is sent again. The first one commits late: its lease session is ended by the second.
+    // The request times out and is resent. The first commits late, and its session is ended by the
+    // second.
     assert_eq!(world.advance(Duration::from_secs(10)), ["open []"]);
     assert!(world.receive(answered(1, 5, &[])).is_empty());
     assert!(!world.leases.ready(), "session 5 is void");
@@ -336,7 +338,8 @@ fn journal_results_are_settled_before_session_opens() {
         token: 3,
         ..Default::default()
     };
-    // The third one was past the dot of a second transaction: a recipient of the first has it.
+    // The third item was past the dot of a second transaction, and the first transaction had
+    // delivered to a recipient.
     let mut delivered = v1::RecipientResult::default();
     delivered.set_verdict(v1::Verdict::Delivered);
     let partly = v1::SettleRequest {
@@ -357,7 +360,7 @@ fn journal_results_are_settled_before_session_opens() {
     );
     world.leases.recovered_result_settled(0);
     assert_eq!(world.advance(SECOND), ["open [1@3! 2@3! 3@3!]"]);
-    // The queue kept one; the others were freed long ago. A success is told all the same.
+    // The queue kept one item and freed the others long ago. A success is still reported.
     assert_eq!(
         world.receive(opened(5, &[(2, 9)])),
         ["recalled @9", "forgotten 1", "recalled @3", "credit"]
@@ -413,7 +416,7 @@ fn hints_are_sent_last_and_within_stream_capacity() {
     assert_eq!(world.hints(1), ["window d.example 64"]);
     assert_eq!(world.hints(1), ["busy dead.example 6000"]);
     assert_eq!(world.hints(1), [""; 0]);
-    // A destination that is as any other again is said once and then forgotten.
+    // A window reset to the default is sent once and then forgotten.
     world.leases.set_window("d.example", WINDOW_DEFAULT);
     assert_eq!(world.hints(9), ["window d.example 20"]);
     world.now += 10 * SECOND;
@@ -448,14 +451,14 @@ fn operator_retry_cancels_backoff() {
     world
         .leases
         .busy("dead.example", pause(10 * SECOND), world.now);
-    // Its word may be on the way already.
+    // The backoff hint may already be in flight.
     assert_eq!(world.hints(9), ["busy dead.example 10000"]);
     let destinations = vec!["dead.example".to_owned()];
     let asked = Event::TryNow(v1::TryNow { destinations });
     assert_eq!(world.receive(asked), ["try dead.example now"]);
     world.leases.end_backoff("dead.example");
     assert_eq!(world.hints(9), ["busy dead.example 0"]);
-    // One that begins anew holds.
+    // A new backoff overrides the pending cancellation.
     world.leases.end_backoff("dead.example");
     world
         .leases

@@ -1,7 +1,7 @@
-//! What may follow a transaction with a next hop: whether its item may go back, or be sent once more, and to whom.
+//! Decides what follows an SMTP transaction: releasing the item, resending it or settling it.
 //!
-//! This attempt never sends a message again to a recipient who has it, or may have it. If any recipient of an item may have the message,
-//! the item is not handed back: the next delivery node would send it to all of them.
+//! An attempt never resends a message to a recipient who may have received it. An item with any
+//! such recipient is not released, because the next delivery node would send it to all recipients.
 
 use proto::v1;
 
@@ -11,40 +11,44 @@ use crate::{StopReason, any_delivered};
 /// How a transaction ended for its item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransactionEnd {
-    /// Before the final dot, because this node may not send the item any more.
+    /// Stopped before the final dot, because this node may no longer send the item.
     Stopped(StopReason),
-    /// Before the final dot, for a trouble of this node's own.
+    /// Aborted before the final dot by a local error.
     Aborted,
-    /// The connection is gone and the message was not looked at: another connection may serve the item.
+    /// The connection was lost before the message was processed. Another connection may retry the
+    /// item.
     Lost,
-    /// The next hop answered for every recipient. `more`: some of them need another transaction.
+    /// The next hop replied for every recipient.
     Answered {
-        /// See there.
+        /// Whether some recipients need another transaction.
         more: bool,
     },
 }
 
-/// What follows.
+/// The step that follows a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextStep {
-    /// The item goes back to the queue as if it had never been tried.
+    /// Release the item to the queue as if it had never been tried.
     Release(StopReason),
-    /// It waits for another connection.
+    /// Wait for another connection.
     Reconnect,
-    /// Another transaction over the same connection, for those who have no final result (see [`crate::outcomes::after_transaction`]).
+    /// Start another transaction on the same connection, for recipients without a final result (see
+    /// [`crate::outcomes::after_transaction`]).
     NextTransaction,
-    /// The next host is asked, for those who may still be taken.
+    /// Try the next host for the recipients that it might accept.
     TryNextHost,
-    /// The results go to the queue.
+    /// Send the results to the queue.
     Settle,
 }
 
-/// Decides by the results of this attempt so far, `results`: of every recipient, those of earlier transactions included.
+/// Decides the next step. `results` covers every recipient of the attempt, including earlier
+/// transactions.
 pub fn next_step(ended: TransactionEnd, results: &[v1::RecipientResult]) -> NextStep {
     let untouched = !any_possibly_delivered(results) || planted(Bug::PartHandedBack);
     match ended {
         TransactionEnd::Stopped(stop) if untouched => NextStep::Release(stop),
-        // The success counts, whosever the item is now; what is late of the rest the queue refuses.
+        // A success counts regardless of who holds the lease now. The queue rejects the other
+        // results if they are stale.
         TransactionEnd::Stopped(_) | TransactionEnd::Aborted => NextStep::Settle,
         TransactionEnd::Lost if untouched => NextStep::Reconnect,
         TransactionEnd::Answered { more: true } => NextStep::NextTransaction,
@@ -57,21 +61,23 @@ pub fn next_step(ended: TransactionEnd, results: &[v1::RecipientResult]) -> Next
     }
 }
 
-/// A transaction came to an end, and took nobody in for whom another host might still do: that one is asked in the same
-/// attempt, "in order until a delivery attempt succeeds" (RFC 5321 section 5.1). Where a recipient was taken the attempt
-/// has succeeded; the others wait for their next one, for what is delivered must not hang on a conversation with a second
-/// host.
+/// Returns whether to try another host in the same attempt, "in order until a delivery attempt
+/// succeeds" (RFC 5321 section 5.1).
+///
+/// Once any recipient is accepted, the others wait for the next attempt, so that recording the
+/// delivery does not depend on a second host.
 pub fn should_try_next_host(results: &[v1::RecipientResult]) -> bool {
     results.iter().any(is_retryable_on_next_host) && !any_possibly_delivered(results)
 }
 
-/// It said "not now", whatever it was about: a greylist, a full disk, a sick database are that host's own. Or this node
-/// itself saw from what the host offers that it cannot take the message.
+/// Returns whether another host might accept a recipient. Any deferral (greylisting, a full disk, a
+/// database failure) is specific to the host, as is a missing SMTP extension.
 pub fn is_retryable_on_next_host(result: &v1::RecipientResult) -> bool {
     result.verdict() == v1::Verdict::Deferred || is_local_rejection(result)
 }
 
-/// The host was not asked: it lacks what the message needs. The attempt fails for that only if all hosts lack it.
+/// Returns whether this node skipped the host because it lacks an extension that the message needs.
+/// The attempt fails only if all hosts lack it.
 pub fn is_local_rejection(result: &v1::RecipientResult) -> bool {
     result.verdict() == v1::Verdict::Failed && result.code == 0 && !result.suppressed
 }

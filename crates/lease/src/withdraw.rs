@@ -1,4 +1,4 @@
-//! Items that were held or dropped while this node had them.
+//! Items that an operator held or dropped while they were leased to this node.
 //!
 //! A withdrawal only sets a flag. The task that has the item releases it, so the item cannot be
 //! leased again while an old copy still waits for a connection.
@@ -10,13 +10,13 @@ use proto::v1;
 use crate::{Effect, ItemId, LeasedItems, Leases, Stage};
 
 impl LeasedItems {
-    /// The item was withdrawn and no final dot was sent for it, so it must be released.
+    /// Returns whether an item was withdrawn before its final dot and must be released.
     pub fn is_withdrawn(&self, item: ItemId) -> bool {
         let held = self.get(item);
         held.is_some_and(|held| held.withdrawn && held.stage < Stage::PastDot)
     }
 
-    /// The withdrawn items that wait for a connection.
+    /// Returns the withdrawn items that are waiting for a connection.
     pub fn withdrawn(&self) -> BTreeSet<ItemId> {
         let all = self.items.iter();
         let withdrawn = all.filter(|(_, held)| held.withdrawn && held.stage == Stage::Queued);

@@ -1,4 +1,4 @@
-//! What a leader gives: hand-outs, a lease session with what it kept, and the question whether an attempt still runs.
+//! Handles events from a shard leader: handouts, opened sessions and `StillWorking` probes.
 
 use proto::v1;
 use v1::lease_request::What as Request;
@@ -23,13 +23,14 @@ impl Leases {
             return;
         };
         if shard.link != Some(serial) {
-            // Its sender does not lead the shard any more, and may not know yet: stopped for a while, it hands out what
-            // its successor has given and settled long ago. What of it still holds, the successor hands out again.
+            // The sender no longer leads the shard and may not know it yet. After a stall it may
+            // resend grants that are long settled. Its successor resends those that are still
+            // valid.
             self.return_credit(serial, 1, bytes);
             return;
         }
         if shard.session != Some(handout.session) {
-            // Granted under a lease session that died here meanwhile.
+            // The grant belongs to a lease session that has since ended on this node.
             self.return_credit(serial, 1, bytes);
             leased.refuse(item, handout.token);
             out.push(Effect::Release {
@@ -100,7 +101,8 @@ impl Leases {
                     ..if_lost
                 }));
             } else if leased.get(item).is_none() {
-                // Its results were refused as late while this node asked for the lease session: nobody works on it.
+                // The item's results were rejected as stale while the session was opening, so no
+                // attempt is running.
                 leased.refuse(item, kept.token);
                 out.push(Effect::Release {
                     shard: id,
@@ -111,7 +113,8 @@ impl Leases {
             }
         }
         for (item, if_lost) in recalled {
-            // A success counts whoever has the item now; what it says of the others the queue refuses as late.
+            // A success counts regardless of who holds the lease now. The queue rejects the other
+            // results as stale.
             if any_delivered(&if_lost.results) {
                 leased.begin_settle(item, true);
                 out.push(Effect::SettleRecovered(if_lost));
@@ -165,7 +168,7 @@ impl Leases {
     }
 }
 
-/// A success stands among them: it must reach the queue, whatever becomes of the others.
+/// Returns whether any result is a success. A success must always reach the queue.
 pub fn any_delivered(results: &[v1::RecipientResult]) -> bool {
     let mut verdicts = results.iter().map(v1::RecipientResult::verdict);
     verdicts.any(|verdict| verdict == v1::Verdict::Delivered)

@@ -6,36 +6,37 @@ use std::sync::Arc;
 use crate::domain::{Destination, Host};
 use crate::limits::MAILBOX_BYTES_MAX;
 
-/// Why a text is no address. All of them are the peer's doing.
+/// Error from parsing an address. Always caused by the peer's input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AddressError {
-    /// Nothing stands right of the `@`, or there is none.
+    /// The `@` or the domain after it is missing.
     #[error("the address has no domain")]
     NoDomain,
-    /// Nothing stands left of the `@`.
+    /// The local part before the `@` is empty.
     #[error("the address has no local part")]
     NoLocalPart,
-    /// Neither atoms and dots nor a quoted string.
+    /// The local part is neither dot-separated atoms nor a quoted string.
     #[error("the local part is malformed")]
     BadLocalPart,
-    /// Not made of letters, digits, hyphens, underscores and single dots, or U-labels that mean nothing.
+    /// The domain has invalid U-labels, or is not made of letters, digits, hyphens, underscores and
+    /// single dots.
     #[error("the domain is malformed")]
     BadDomain,
-    /// Neither IPv4 nor `IPv6:` and an address.
+    /// The literal is neither an IPv4 address nor `IPv6:` followed by an address.
     #[error("the address literal is malformed")]
     BadLiteral,
-    /// Above [`crate::limits::DOMAIN_BYTES_MAX`].
+    /// Longer than [`crate::limits::DOMAIN_BYTES_MAX`].
     #[error("the domain is longer than 255 octets")]
     DomainTooLong,
-    /// Above [`MAILBOX_BYTES_MAX`].
+    /// Longer than [`MAILBOX_BYTES_MAX`].
     #[error("the address is longer than 254 octets")]
     TooLong,
-    /// Octets above 127 where SMTPUTF8 was not asked for.
+    /// The address has non-ASCII bytes, but SMTPUTF8 was not requested.
     #[error("the address is not ASCII and SMTPUTF8 was not asked for")]
     NotAscii,
 }
 
-/// An address: local part in canonical form (without quotes that it does not need) and host.
+/// An email address: a canonical local part (without unnecessary quotes) and a host.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Mailbox {
     local: Arc<str>,
@@ -43,7 +44,8 @@ pub struct Mailbox {
 }
 
 impl Mailbox {
-    /// Parses `local@host` without angle brackets. With `utf8`, RFC 6531 holds; the domain becomes A-labels always.
+    /// Parses `local@host` without angle brackets. `utf8` enables RFC 6531. The domain is always
+    /// converted to A-labels.
     pub fn parse(text: &str, utf8: bool) -> Result<Mailbox, AddressError> {
         if !utf8 && !text.is_ascii() {
             return Err(AddressError::NotAscii);
@@ -71,7 +73,8 @@ impl Mailbox {
         }
     }
 
-    /// What RCPT may name: a mailbox, or `Postmaster` alone, which is ours (RFC 5321 4.1.1.3, 4.5.1).
+    /// Parses a RCPT address: a mailbox, or a bare `Postmaster`, which resolves to this server's
+    /// host (RFC 5321 4.1.1.3, 4.5.1).
     pub fn parse_recipient(
         text: &str,
         utf8: bool,
@@ -86,17 +89,17 @@ impl Mailbox {
         }
     }
 
-    /// The local part as it stands in a command.
+    /// Returns the local part as written in an SMTP command.
     pub fn local(&self) -> &str {
         &self.local
     }
 
-    /// What stands right of the `@`.
+    /// Returns the part after the `@`.
     pub fn host(&self) -> &Host {
         &self.host
     }
 
-    /// The length of `local@host` as it is printed.
+    /// Returns the length of `local@host` in bytes.
     pub fn byte_len(&self) -> usize {
         let host = match &self.host {
             Host::Domain(domain) => domain.as_str().len(),
@@ -105,12 +108,12 @@ impl Mailbox {
         self.local.len() + 1 + host
     }
 
-    /// Where mail for this address goes.
+    /// Returns the delivery destination of this address.
     pub fn destination(&self) -> Destination {
         self.host.destination()
     }
 
-    /// Whether it can be named without SMTPUTF8.
+    /// Returns whether the address can be used without SMTPUTF8.
     pub fn is_ascii(&self) -> bool {
         self.local.is_ascii()
     }
@@ -122,7 +125,7 @@ impl fmt::Display for Mailbox {
     }
 }
 
-/// As it is printed, in one allocation.
+/// Same output as `Display`, with a single allocation.
 impl From<&Mailbox> for String {
     fn from(mailbox: &Mailbox) -> String {
         match &mailbox.host {
@@ -138,17 +141,17 @@ impl fmt::Debug for Mailbox {
     }
 }
 
-/// Where reports go.
+/// The MAIL FROM address, to which bounces are sent.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum ReversePath {
-    /// `<>`: nobody is told (RFC 5321 4.5.5).
+    /// `<>`: no bounce is sent (RFC 5321 4.5.5).
     Null,
     /// The sender.
     Mailbox(Mailbox),
 }
 
 impl ReversePath {
-    /// Parses what stands between the angle brackets; empty is the null path.
+    /// Parses the text between the angle brackets. Empty text is the null path.
     pub fn parse(text: &str, utf8: bool) -> Result<ReversePath, AddressError> {
         match text.is_empty() {
             true => Ok(ReversePath::Null),
@@ -164,7 +167,7 @@ impl ReversePath {
         }
     }
 
-    /// Whether it can be named without SMTPUTF8.
+    /// Returns whether the path can be used without SMTPUTF8.
     pub fn is_ascii(&self) -> bool {
         self.mailbox().is_none_or(Mailbox::is_ascii)
     }
@@ -180,7 +183,7 @@ impl fmt::Display for ReversePath {
     }
 }
 
-/// The position right after the local part.
+/// Returns the byte offset just after the local part.
 fn end_of_local(text: &str) -> Result<usize, AddressError> {
     if !text.starts_with('"') {
         return Ok(text.find('@').unwrap_or(text.len()));
@@ -199,8 +202,8 @@ fn end_of_local(text: &str) -> Result<usize, AddressError> {
 
 fn canonical_local(text: &str) -> Result<Arc<str>, AddressError> {
     if !text.starts_with('"') {
-        // Dots that stand together, first or last make no dot-string, but people have such addresses (`a..b`, `a.`), and their
-        // servers know them without quotes.
+        // Leading, trailing or repeated dots are not a valid dot-string, but such addresses exist
+        // (`a..b`, `a.`) and their servers expect them unquoted.
         return match text.chars().all(|char| char == '.' || is_atext(char)) {
             true => Ok(text.into()),
             false => Err(AddressError::BadLocalPart),
@@ -252,7 +255,7 @@ fn is_dot_string(text: &str) -> bool {
         .all(|atom| !atom.is_empty() && atom.chars().all(is_atext))
 }
 
-/// RFC 5322 3.2.3, with RFC 6531 3.3; C1 controls are text to no one and are left out.
+/// RFC 5322 3.2.3 `atext`, extended by RFC 6531 3.3. C1 control characters are excluded.
 fn is_atext(char: char) -> bool {
     char.is_ascii_alphanumeric()
         || "!#$%&'*+-/=?^_`{|}~".contains(char)
@@ -319,14 +322,14 @@ mod tests {
         );
     }
 
-    /// They were refused, and other servers take them.
+    /// Other servers accept these addresses too.
     #[test]
     fn accepts_common_nonstandard_addresses() {
         for (text, expected) in [
             ("a..b@example.com", "a..b@example.com"),
             ("a.@example.com", "a.@example.com"),
             (".a@example.com", ".a@example.com"),
-            // Who quotes it is quoted.
+            // Quotes are preserved if the input had them.
             ("\"a..b\"@example.com", "\"a..b\"@example.com"),
             ("user@Example.com.", "user@example.com"),
             ("user@Bücher.example。", "user@xn--bcher-kva.example"),
@@ -377,7 +380,8 @@ mod tests {
     #[test]
     fn length_limits_are_exact() {
         let local = |n: usize| format!("{}@example.org", "a".repeat(n));
-        // Return paths that hold the recipient are longer than the 64 that RFC 5321 4.5.3.1.1 makes everybody take.
+        // Return paths that embed the recipient exceed the 64 bytes that RFC 5321 4.5.3.1.1
+        // requires servers to accept.
         assert!(Mailbox::parse(&local(254 - 12), false).is_ok());
         assert_eq!(
             Mailbox::parse(&local(254 - 11), false),

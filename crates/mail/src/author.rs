@@ -1,4 +1,4 @@
-//! The authors of a message: the addresses in From and Sender, in every form in which people write them.
+//! Lenient parsing of the author addresses in the From and Sender header fields.
 
 mod claimed;
 
@@ -7,13 +7,15 @@ pub use claimed::{AUTHORS_MAX, AuthorError, Authors};
 use crate::header::field_name;
 use crate::{Domain, Mailbox};
 
-/// Where characters that mean something stand while they are in quotes and mean nothing: nobody writes in this private area of Unicode.
+/// Start of the Unicode private-use range into which quoted special characters are mapped, so that
+/// they lose their syntactic meaning.
 const MASK_BASE: u32 = 0xF_0000;
 
-/// The address of each author that a header block names, in all its From fields; `None` stands for a From without an address, and for
-/// what cannot be one.
+/// Returns the addresses in all From fields of a header block. `None` represents an invalid address
+/// or a field without one.
 ///
-/// Programs that show mail read a malformed field in one way or another, so each address that one of them may show is given.
+/// Mail clients parse malformed fields differently, so every address that a client might display is
+/// included.
 pub fn from_addresses(block: &[u8]) -> Vec<Option<Mailbox>> {
     let mut fields: Vec<Vec<u8>> = Vec::new();
     let mut is_from = false;
@@ -39,7 +41,7 @@ pub fn from_addresses(block: &[u8]) -> Vec<Option<Mailbox>> {
     fields.into_iter().flat_map(of_field).collect()
 }
 
-/// Each address in an address list; `None` stands for one that is not valid.
+/// Parses an address list. `None` represents an invalid address.
 fn addresses(value: &[u8]) -> Vec<Option<Mailbox>> {
     let text = normalize(value);
     let mut found = Vec::new();
@@ -48,7 +50,8 @@ fn addresses(value: &[u8]) -> Vec<Option<Mailbox>> {
         if all.peek().is_none() {
             collect_addresses(mailbox, &mut found);
         }
-        // A route or a scheme before the address: `<@relay.example:a@shop.example>`, `<mailto:a@shop.example>`.
+        // A route or a scheme before the address: `<@relay.example:a@shop.example>`,
+        // `<mailto:a@shop.example>`.
         all.for_each(|text| match text.rsplit_once(':') {
             Some((_, address)) if address.contains('@') => collect_addresses(address, &mut found),
             _ => collect_addresses(text, &mut found),
@@ -57,7 +60,7 @@ fn addresses(value: &[u8]) -> Vec<Option<Mailbox>> {
     found
 }
 
-/// Reads all addresses of a text in which no sign has a meaning but `@`.
+/// Appends all addresses in `text` to `found`, treating only `@` as special.
 fn collect_addresses(text: &str, found: &mut Vec<Option<Mailbox>>) {
     let parts: Vec<&str> = text.split('@').collect();
     for two in parts.windows(2) {
@@ -71,13 +74,14 @@ fn collect_addresses(text: &str, found: &mut Vec<Option<Mailbox>>) {
     }
 }
 
-/// No address has one (RFC 2047 section 5), and some programs show what it stands for: any other address, before ours.
+/// Returns whether `text` has an encoded word. RFC 2047 section 5 forbids them in addresses, and
+/// some clients would decode one and display a different address.
 fn has_encoded_word(text: &str) -> bool {
     let behind = text.split_once("=?").map(|(_, behind)| behind);
     behind.is_some_and(|behind| behind.contains("?="))
 }
 
-/// A local part as it was written, in quotes if a part of it was.
+/// Restores the masked characters of a local part, and quotes it if there were any.
 fn unmask_local_part(local: &str) -> String {
     let is_hidden = |c: char| (MASK_BASE..MASK_BASE + 0x80).contains(&u32::from(c));
     if !local.contains(is_hidden) {
@@ -94,20 +98,23 @@ fn unmask_local_part(local: &str) -> String {
     text
 }
 
-/// The domain of each address in an address list, as A-labels; `None` stands for one that is no domain.
+/// Returns the domain of each address in an address list, as A-labels. `None` represents an invalid
+/// domain.
 ///
-/// Text that is no address belongs to a name: `Shop, Inc. <a@shop.example>` has one address, although the comma should stand in quotes.
+/// Other text counts as a display name: `Shop, Inc. <a@shop.example>` has one address, although the
+/// comma should be quoted.
 pub fn domains(value: &[u8]) -> Vec<Option<String>> {
     let text = normalize(value);
     mailboxes(&text).into_iter().filter_map(domain).collect()
 }
 
-/// On one line, without comments and without any sign that means nothing because it is quoted.
+/// Unfolds a field value, removes comments and masks quoted special characters.
 fn normalize(value: &[u8]) -> String {
     strip_comments_and_mask_quotes(&String::from_utf8_lossy(value).replace(['\r', '\n'], ""))
 }
 
-/// Without comments, and with what stands in quotes hidden. What is not closed is no comment and no quoted string.
+/// Removes comments and masks quoted strings. An unclosed comment or quote is treated as ordinary
+/// text.
 fn strip_comments_and_mask_quotes(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let (mut comments, mut quotes) = (true, true);
@@ -136,7 +143,7 @@ fn strip_comments_and_mask_quotes(text: &str) -> String {
     out
 }
 
-/// Writes the text of a quoted string so that no sign of it means anything.
+/// Appends the content of a quoted string to `out`, with its special characters masked.
 fn mask_quoted(quoted: &str, out: &mut String) {
     let mut escaped = false;
     for c in quoted.chars() {
@@ -150,7 +157,8 @@ fn mask_quoted(quoted: &str, out: &mut String) {
     }
 }
 
-/// Behind the sign that closes what `text` opens. Comments stand in comments, and a backslash takes the meaning of what follows it.
+/// Returns the offset just after the delimiter that closes the start of `text`. Handles nested
+/// comments and backslash escapes.
 fn find_closing_delimiter(text: &str, opens: char, closes: char) -> Option<usize> {
     let (mut depth, mut quoted) = (0_usize, false);
     for (at, c) in text.char_indices() {
@@ -171,14 +179,14 @@ fn find_closing_delimiter(text: &str, opens: char, closes: char) -> Option<usize
     None
 }
 
-/// Splits a list at commas and at the signs of groups, unless they stand in angle brackets.
+/// Splits an address list at commas and group delimiters outside angle brackets.
 fn mailboxes(text: &str) -> Vec<&str> {
     let (mut found, mut start, mut at) = (Vec::new(), 0, 0);
     while let Some(next) = text[at..].find([',', ';', ':', '<']).map(|next| at + next) {
         at = next + 1;
         if text[next..].starts_with('<') {
             let end = text[at..].find(['<', '>']).map(|end| at + end);
-            // A bracket that is not closed holds no commas.
+            // An unclosed bracket does not protect commas.
             at = end
                 .filter(|end| text[*end..].starts_with('>'))
                 .unwrap_or(at);
@@ -191,7 +199,8 @@ fn mailboxes(text: &str) -> Vec<&str> {
     found
 }
 
-/// The domain of the address in angle brackets, or else of the last one; outer `None`: there is no address.
+/// Returns the domain of the bracketed address, or else of the last address. The outer `None` means
+/// there is no address.
 fn domain(mailbox: &str) -> Option<Option<String>> {
     let address = bracketed(mailbox).last();
     let (_, behind) = address.unwrap_or(mailbox).rsplit_once('@')?;
@@ -200,7 +209,7 @@ fn domain(mailbox: &str) -> Option<Option<String>> {
     Some(domain.ok().map(|domain| domain.as_str().to_owned()))
 }
 
-/// What stands in angle brackets and may be an address.
+/// Returns each text in angle brackets that contains an `@`.
 fn bracketed(mailbox: &str) -> impl Iterator<Item = &str> {
     let texts = mailbox.split('<').skip(1);
     let texts = texts.map(|text| text.split('>').next().unwrap_or(text));
@@ -259,7 +268,7 @@ mod tests {
         }
         let umlaut = found("a@b\u{fc}cher.example");
         assert_eq!(umlaut, [Some("xn--bcher-kva.example".into())]);
-        // Octets of an older character set in the name.
+        // A display name in a legacy character set.
         let latin = domains(b"M\xfcller <a@shop.example>");
         assert_eq!(latin, [Some("shop.example".into())]);
     }

@@ -1,4 +1,4 @@
-//! The one table of the replies that our server gives, each with its enhanced code and the RFC section it comes from.
+//! All SMTP replies that the server sends, with their enhanced status codes and RFC references.
 
 use crate::reply::{EnhancedCode, Reply};
 
@@ -11,7 +11,7 @@ macro_rules! table {
             })*
         }
 
-        /// Every reply with its cause and what to do about it; for those that refuse nothing the latter is empty.
+        /// Every reply with its cause and remedy. The remedy is empty for positive replies.
         pub const REPLIES: &[(fn() -> Reply, &str, &str)] = &[$((Reply::$name, $cause, $remedy)),*];
     };
 }
@@ -45,11 +45,13 @@ table! {
     help = 214 (2, 0, 0) "HELO EHLO MAIL RCPT DATA BDAT RSET NOOP VRFY HELP QUIT STARTTLS AUTH: see RFC 5321",
         "HELP",
         "";
-    /// DATA (RFC 5321 4.1.1.4); 354 has no enhanced code (RFC 2034 section 4), see [`Reply::start_mail_input`].
+    /// DATA (RFC 5321 4.1.1.4); 354 has no enhanced code (RFC 2034 section 4), see
+    /// [`Reply::start_mail_input`].
     committed = 250 (2, 0, 0) "queued",
         "End of the message, as `queued as ID`: it is on the disks of a majority of queue replicas",
         "";
-    /// DATA, where MT-PRIORITY asked for more than the client may (RFC 6710 4.1). The text of X.3.6 begins with the new priority.
+    /// DATA, when MT-PRIORITY requested more than the client is allowed (RFC 6710 4.1). The text of
+    /// X.3.6 begins with the new priority.
     priority_lowered = 250 (2, 3, 6) "0 is the priority of this message, queued",
         "End of the message, as `queued as ID`: it is taken, but not with the [priority](../submission.md#priority) that MAIL asked for",
         "";
@@ -61,15 +63,15 @@ table! {
     too_many_sessions = 421 (4, 7, 0) "too many sessions, try again later",
         "The node has as many sessions as it may, in all or from this client address.",
         "Raise `limits.connections` or `limits.connectionsPerSource` of the EdgePool, or add edge nodes. The metric `postroad_refused_sessions_total` says which limit it was.";
-    /// Nothing is declared yet.
+    /// No configuration is available yet.
     no_configuration = 421 (4, 3, 2) "no configuration yet, try again",
         "Nothing is declared yet, or the node has not received it yet.",
         "Declare a RelayDomain: [configuration](../configuration.md). `/readyz` of the node says what it waits for.";
-    /// A trusted proxy does not say for whom it connects.
+    /// A trusted proxy sent no PROXY protocol header.
     proxy_header_missing = 421 (4, 3, 5) "this server expects a PROXY protocol header from your address",
         "The client's address is in `proxyProtocol.trustedNetworks`, and its connection does not begin with a PROXY protocol header.",
         "Switch the header on at the proxy, or take the address out of the list: [client addresses](../client-addresses.md).";
-    /// Errors beyond the limit of a session (RFC 5321 4.3.2).
+    /// The session exceeded its error limit (RFC 5321 4.3.2).
     too_many_errors = 421 (4, 7, 0) "too many errors",
         "The client had more than 20 commands refused in one session, or sent more than 100 that carry no mail.",
         "Look at the refusals in the edge's log, and correct the client.";
@@ -77,7 +79,7 @@ table! {
     too_many_commands = 421 (4, 7, 0) "too many commands, connect again",
         "The client sent as many messages, or as much at once, over one connection as it may.",
         "Nothing: clients connect again.";
-    /// No command within its time (RFC 5321 4.5.3.2.7).
+    /// Timed out waiting for a command (RFC 5321 4.5.3.2.7).
     timeout = 421 (4, 4, 2) "no input for too long",
         "The client sent nothing for five minutes.",
         "Nothing: clients connect again. Otherwise look for a firewall that drops packets.";
@@ -89,11 +91,11 @@ table! {
     early_talker = 554 (5, 5, 0) "input came before the greeting",
         "The client sent a command before the greeting.",
         "Let the client wait for the greeting, or set `greetingPauseSeconds` of the EdgePool to 0.";
-    /// A verb nobody knows (RFC 5321 4.2.4).
+    /// Unknown command (RFC 5321 4.2.4).
     unknown_command = 500 (5, 5, 1) "command not recognized",
         "The command is not one of SMTP.",
         "Correct the client. A web browser or a TLS client on a port without TLS gets this too.";
-    /// Above the limit of a command line (RFC 5321 4.5.3.1.4).
+    /// The command line exceeds the length limit (RFC 5321 4.5.3.1.4).
     line_too_long = 500 (5, 5, 2) "line too long",
         "A command line has more than 2048 octets, or one of a login more than 12,288.",
         "Correct the client.";
@@ -101,11 +103,11 @@ table! {
     bad_arguments = 501 (5, 5, 4) "syntax error in arguments",
         "The arguments of the command cannot be read.",
         "Correct the client.";
-    /// BDAT outside its grammar (RFC 3030 section 2): where its chunk ends is not known, so the session ends.
+    /// Malformed BDAT (RFC 3030 section 2). The chunk length is unknown, so the session is closed.
     bad_chunk = 501 (5, 5, 4) "BDAT takes a size and optionally LAST, closing connection",
         "The arguments of BDAT cannot be read, so the edge cannot tell content from commands.",
         "Correct the client, or add `CHUNKING` to `disabledExtensions` of the EdgePool.";
-    /// MT-PRIORITY with a value outside its grammar, or twice (RFC 6710 4.1).
+    /// MT-PRIORITY is invalid or repeated (RFC 6710 4.1).
     bad_priority = 501 (5, 5, 2) "MT-PRIORITY takes one number from -9 to 9",
         "MAIL has MT-PRIORITY twice, or with a value that is no number from -9 to 9. `+1`, `01` and `-0` are not allowed.",
         "Correct the client.";
@@ -113,15 +115,15 @@ table! {
     bad_hello = 501 (5, 5, 4) "HELO and EHLO need a host name or address literal",
         "EHLO or HELO has no host name or address.",
         "Set the host name that the client announces.";
-    /// MAIL with a path that is no address (RFC 3463 3.2, X.1.7).
+    /// MAIL with an invalid address (RFC 3463 3.2, X.1.7).
     bad_sender = 501 (5, 1, 7) "bad sender address syntax",
         "The sender's address is not valid; the text says why.",
         "Correct the address in the program that sends.";
-    /// RCPT with a path that is no address (RFC 3463 3.2, X.1.3).
+    /// RCPT with an invalid address (RFC 3463 3.2, X.1.3).
     bad_recipient = 501 (5, 1, 3) "bad recipient address syntax",
         "The recipient's address is not valid; the text says why.",
         "Correct the address in the program that sends.";
-    /// Known, but not here (RFC 5321 4.2.4).
+    /// The command is recognized but not offered (RFC 5321 4.2.4).
     not_implemented = 502 (5, 5, 1) "command not implemented",
         "The command is known and not offered here: AUTH on a listener without logins, STARTTLS without a certificate, BDAT where CHUNKING is disabled, or EXPN.",
         "AUTH: use a port for submission, or set `auth` of the EdgePool's listener. STARTTLS: [TLS](../tls.md).";
@@ -129,7 +131,7 @@ table! {
     bad_sequence = 503 (5, 5, 1) "bad sequence of commands",
         "The command does not belong here, as RCPT before MAIL.",
         "Correct the client. After a refused greeting only QUIT is taken.";
-    /// DATA without a recipient that was taken (RFC 5321 3.3; RFC 2920 3.1).
+    /// DATA without an accepted recipient (RFC 5321 3.3; RFC 2920 3.1).
     no_recipients = 554 (5, 5, 1) "no valid recipients",
         "DATA or BDAT, and no recipient was accepted.",
         "Look at the replies to RCPT.";
@@ -141,31 +143,35 @@ table! {
     smtputf8_needed = 553 (5, 6, 7) "a non-ASCII address needs SMTPUTF8",
         "An address is not ASCII, and the client did not ask for SMTPUTF8.",
         "Use a client with SMTPUTF8, or the ASCII form of the domain (`xn--...`).";
-    /// The relay decision said no (RFC 3463 3.8).
+    /// Relaying is not permitted (RFC 3463 3.8).
     relay_denied = 550 (5, 7, 1) "relaying denied",
         "No RelayDomain takes mail to the recipient's domain, and none permits this client to send as the sender's domain.",
         "Declare the domain with `inbound`, or the client's network in `outbound.networks`: [configuration](../configuration.md). The edge's log names client and sender.";
-    /// A local part with `%`, `!` or `@`, which a server behind us could take for another address.
+    /// The local part has `%`, `!` or `@`, which a downstream server could interpret as another
+    /// address.
     routed_recipient = 550 (5, 7, 1) "relaying denied: the local part names another destination",
         "The recipient has `%`, `!` or `@` in its local part, and the client may not send for the tenant of that domain. The domain's mail server could forward such mail to anybody.",
         "Send to the final address. The tenant's own clients may use such addresses.";
-    /// A network would permit the client, if it were stated where clients' addresses come from.
+    /// A network rule would permit the client, but the pool's `clientAddress` is not set.
     client_address_missing = 550 (5, 7, 1) "relaying denied: networks permit nobody until EdgePool.spec.clientAddress is stated",
         "`clientAddress` of the EdgePool is not set, so `networks` permit no client.",
         "Set it: [client addresses](../client-addresses.md).";
-    /// The same at a pool that is older than the field.
+    /// Temporary form of `client_address_missing`, for pools that predate the `clientAddress`
+    /// field.
     client_address_deferred = 451 (4, 7, 1) "try again later: networks permit nobody until EdgePool.spec.clientAddress is stated",
         "`clientAddress` of the EdgePool is not set, at a pool that is older than the field.",
         "Set it: [client addresses](../client-addresses.md). Clients come again meanwhile.";
-    /// The recipient's domain is ours, and the address is nobody's (RFC 5321 3.3; RFC 3463 3.2, X.1.1).
+    /// The domain is served here, but the recipient does not exist (RFC 5321 3.3; RFC 3463 3.2,
+    /// X.1.1).
     unknown_recipient = 550 (5, 1, 1) "no such recipient",
         "The domain says which addresses it has, and this address is not among them.",
         "Correct the address, or add it to `inbound.recipients` of the RelayDomain: [configuration](../configuration.md).";
-    /// Beyond the recipients of one transaction (RFC 5321 4.5.3.1.10).
+    /// The transaction exceeds the recipient limit (RFC 5321 4.5.3.1.10).
     too_many_recipients = 452 (4, 5, 3) "too many recipients, send the rest in another transaction",
         "The transaction has as many recipients as one may have.",
         "Nothing: clients send the rest in another transaction. `limits.recipients` of the EdgePool is the limit.";
-    /// Another tenant or class would admit this recipient: it comes again in a transaction of its own.
+    /// The recipient belongs to another tenant or class, and must be sent in a separate
+    /// transaction.
     other_tenant = 452 (4, 5, 3) "send this recipient in another transaction",
         "The recipient belongs to another tenant or class than the first one of the transaction.",
         "Nothing: clients send it again in another transaction.";
@@ -181,7 +187,7 @@ table! {
     auth_ok = 235 (2, 7, 0) "authentication successful",
         "AUTH, or the last step of a login",
         "";
-    /// The login is wrong (RFC 4954 section 6).
+    /// Invalid credentials (RFC 4954 section 6).
     auth_failed = 535 (5, 7, 8) "authentication failed: wrong user name or password",
         "No account has this user name and password, or it may not log in from the client's address. Clients are not told which; the edge's log says it.",
         "Correct the user name and password in the client. `postroad account` makes accounts and further passwords.";
@@ -201,11 +207,11 @@ table! {
     auth_needs_tls = 538 (5, 7, 11) "encryption required: begin TLS before the login",
         "The client wants to log in over a connection without TLS, where others can read the password.",
         "Switch TLS on in the client. For a device that has none: `clearTextLoginNetworks` of the EdgePool's listener.";
-    /// The client gave up the login (RFC 4954 section 4).
+    /// The client cancelled authentication (RFC 4954 section 4).
     auth_cancelled = 501 (5, 7, 0) "authentication cancelled",
         "The client gave up its login.",
         "Look at the client's log: most often it has no password for this server.";
-    /// The client's response is no base64, or none of the mechanism (RFC 4954 section 4).
+    /// The client's response is invalid base64, or invalid for the mechanism (RFC 4954 section 4).
     auth_malformed = 501 (5, 5, 2) "cannot read this authentication response",
         "What the client sent to log in is not what the mechanism asks for, or no base64.",
         "Let the client use another mechanism, such as PLAIN.";
@@ -213,19 +219,19 @@ table! {
     auth_mechanism = 504 (5, 5, 4) "authentication mechanism not offered",
         "The client wants to log in by a mechanism that the reply to EHLO does not name, such as CRAM-MD5 or NTLM.",
         "Choose another one in the client: PLAIN, which many programs call “normal password”.";
-    /// The sender's address is not the account's (RFC 6409 section 6.1).
+    /// The account may not use the envelope sender address (RFC 6409 section 6.1).
     sender_not_owned = 553 (5, 7, 1) "this login may not send as this address",
         "The account may not send from the address in MAIL FROM.",
         "Let the program send from an address of the account, or add the address or its domain to `senders` of the SubmissionAccount.";
-    /// The same of an author in From, after the content.
+    /// The account may not use the author address in From. Sent after the content.
     author_not_owned = 550 (5, 7, 1) "this login may not send mail whose From is this address",
         "The From or Sender field names an address that the account may not send from, or [is ambiguous](../submission.md#the-author-of-an-accounts-mail).",
         "Let the program write an address of the account into From, or add the address or its domain to `senders` of the SubmissionAccount.";
-    /// The account is another one than at the login (RFC 5321 3.8).
+    /// The account has changed since login (RFC 5321 3.8).
     account_changed = 421 (4, 7, 0) "this account has changed, connect and log in again",
         "The account was changed, suspended or deleted after the client had logged in.",
         "Nothing: clients connect again. If the account is suspended, they hear so.";
-    /// An hourly limit of an account or network (RFC 3463 3.8).
+    /// An account or network exceeded its hourly limit (RFC 3463 3.8).
     rate_exceeded = 451 (4, 7, 1) "too much mail in one hour, try again later",
         "The account or network has sent as many messages, or to as many recipients, as it may in an hour.",
         "Find out what sends so much. If it is right: raise `limits` of the SubmissionAccount, or `outbound.limits` of the RelayDomain.";
@@ -233,7 +239,7 @@ table! {
     too_large = 552 (5, 3, 4) "message too large",
         "The message is larger than `limits.messageSize` of the EdgePool.",
         "Send a smaller one, or raise the limit (128Mi at most).";
-    /// The header block alone is beyond reason.
+    /// The header block exceeds its size limit.
     header_too_large = 552 (5, 3, 4) "header block too large",
         "The header of the message is too large.",
         "Correct the program that sends: most often it repeats a field.";
@@ -241,15 +247,16 @@ table! {
     text_line_too_long = 554 (5, 6, 0) "text line too long",
         "A line of the message has more than 65,536 octets.",
         "Let the program that sends break lines, or encode the text as base64.";
-    /// A carriage return or line feed that stands alone (RFC 5321 2.3.8).
+    /// A bare CR or LF (RFC 5321 2.3.8).
     bare_line_ending = 554 (5, 5, 2) "a bare CR or LF: lines end with CRLF only",
         "A line ends with a carriage return or a line feed alone. To take it would let messages be smuggled.",
         "Let the client end lines with CRLF.";
-    /// More `Received` fields than a real path has (RFC 5321 6.3).
+    /// Too many `Received` fields, which indicates a mail loop (RFC 5321 6.3).
     too_many_hops = 554 (5, 4, 6) "too many hops, this looks like a loop",
         "The message has too many `Received` fields: it goes in a circle.",
         "Find the server that sends it back here: the fields name it.";
-    /// End of content: DMARC fails, and the policy of the author's domain is `reject` (RFC 7489 10.3).
+    /// End of content: DMARC fails, and the policy of the author's domain is `reject` (RFC 7489
+    /// 10.3).
     dmarc_rejected = 550 (5, 7, 1) "refused by the DMARC policy of the domain in From",
         "The message has neither an SPF nor a DKIM pass for the domain in From, that domain publishes the DMARC policy `reject`, and the RelayDomains of all recipients say `verification: Enforce`. The text names the domain.",
         "The sender signs with a key of that domain, or sends from an address that its SPF record lists. To take such mail, write `inbound.verification: Report`: [verification](../verification.md).";
@@ -257,11 +264,11 @@ table! {
     block_listed = 554 (5, 7, 1) "your address is on a block list",
         "RCPT from a client that may not relay and whose address is on a list in `blockLists` of the EdgePool; the text names the list.",
         "The sender asks the list to remove the address, or logs in. Mail to `postmaster` is still taken: [filters](../filters.md#block-lists).";
-    /// The edge has no room to hold a message for its milters (RFC 3463 3.4).
+    /// The edge has no memory to buffer the message for its milters (RFC 3463 3.4).
     no_memory = 452 (4, 3, 1) "no memory for this message now, try again later",
         "The message has to be held in memory, for a milter or for its long header, and the node holds as much as it may: the message waited too long for room, or came slowly while others waited.",
         "Clients try again. If it recurs, look for a slow milter or add edge nodes: [filters](../filters.md#memory).";
-    /// A message is to be held, and the queue cannot store it so.
+    /// The message should be put on hold, but the queue's storage format does not support that.
     cannot_hold = 451 (4, 3, 0) "the message cannot be put on hold now, try again later",
         "A milter wants the message held, and the stored format in force has no such messages.",
         "Finish the [upgrade](../upgrade.md); `postroad upgrade` shows what it waits for.";
@@ -269,15 +276,15 @@ table! {
     filter_rejected = 550 (5, 7, 1) "rejected by a mail filter",
         "A milter of the EdgePool rejected the message, its client, its sender or one of its recipients.",
         "The edge's log names the milter, and the milter's log has the reason: [filters](../filters.md).";
-    /// The same for now.
+    /// A milter rejects the message temporarily.
     filter_deferred = 451 (4, 7, 1) "deferred by a mail filter, try again later",
         "A milter of the EdgePool deferred the message, as greylisting does.",
         "Nothing: clients come again. The edge's log names the milter.";
-    /// A milter failed, and such mail is to wait (RFC 3463 3.4).
+    /// A milter failed, and its failure policy is to defer (RFC 3463 3.4).
     filter_unavailable = 451 (4, 3, 0) "a mail filter is not available, try again later",
         "A milter with `onFailure: Defer` could not be reached, did not answer in time, or broke the protocol.",
         "The edge's log names the milter and the cause: [filters](../filters.md). Clients come again meanwhile.";
-    /// A milter failed, and such mail is to be refused.
+    /// A milter failed, and its failure policy is to reject.
     filter_failed = 554 (5, 3, 0) "a mail filter failed",
         "A milter with `onFailure: Reject` could not be reached, did not answer in time, or broke the protocol.",
         "The edge's log names the milter and the cause: [filters](../filters.md). The message must be sent again.";
@@ -285,23 +292,24 @@ table! {
     queue_full = 452 (4, 3, 1) "queue full, try again later",
         "The disks of the queue nodes are full.",
         "`postroad queue summary` shows for which destinations mail waits. Make room: [operation](../operation.md).";
-    /// The queue cannot be reached, and nothing was written for sure.
+    /// The queue is unreachable, and the message was definitely not written.
     queue_unreachable = 451 (4, 3, 0) "queue not reachable, try again later",
         "The edge gets no answer from the queue, or a group has no leader.",
         "`postroad status` shows which queue nodes are missing.";
-    /// The decision could not be made now.
+    /// The queue rejected the message temporarily.
     try_again = 451 (4, 3, 0) "cannot decide now, try again later",
         "The queue refused the message for now; the edge's log has the cause.",
         "Nothing if it passes: clients come again. Otherwise compare the clocks and the versions of edge and queue nodes.";
 }
 
 impl Reply {
-    /// DATA, before the content (RFC 5321 4.1.1.4). RFC 2034 section 4: no enhanced code with 3yz.
+    /// Reply to DATA before the content (RFC 5321 4.1.1.4). 3xx replies have no enhanced code
+    /// (RFC 2034 section 4).
     pub fn start_mail_input() -> Reply {
         Reply::new(354, None, "end data with <CRLF>.<CRLF>")
     }
 
-    /// After the final dot: the message is queued under this name.
+    /// Reply after the final dot, giving the message's queue ID.
     pub fn queued_as(id: &str) -> Reply {
         Reply {
             text: format!("queued as {id}").into(),
@@ -309,14 +317,14 @@ impl Reply {
         }
     }
 
-    /// The same for a message that got priority 0 in the place of a higher one.
+    /// Like `queued_as`, for a message whose requested priority was lowered to 0.
     pub fn queued_with_lower_priority(id: &str) -> Reply {
         let reply = Reply::priority_lowered();
         let text = format!("{} as {id}", reply.text);
         reply.with_text(text)
     }
 
-    /// The same reply with another text.
+    /// Replaces the text of this reply.
     pub fn with_text(self, text: impl Into<std::borrow::Cow<'static, str>>) -> Reply {
         Reply {
             text: text.into(),
@@ -325,35 +333,36 @@ impl Reply {
     }
 }
 
-/// Enhanced codes that only reports give: no reply of ours carries them.
+/// Enhanced status codes used only in DSNs, never in the server's replies.
 pub mod report {
     use crate::reply::EnhancedCode;
 
-    /// The domain says that it takes no mail (RFC 7505 section 3).
+    /// The domain publishes a null MX and accepts no mail (RFC 7505 section 3).
     pub const NULL_MX: EnhancedCode = EnhancedCode::new(5, 1, 10);
     /// The domain does not exist (RFC 3463 3.2).
     pub const NO_SUCH_DOMAIN: EnhancedCode = EnhancedCode::new(5, 1, 2);
     /// The next hop does not offer SMTPUTF8 (RFC 6531 3.5).
     pub const SMTPUTF8_NOT_OFFERED: EnhancedCode = EnhancedCode::new(5, 6, 7);
-    /// The next hop offers a SIZE below the message's (RFC 1870 section 5).
+    /// The message exceeds the next hop's SIZE limit (RFC 1870 section 5).
     pub const TOO_LARGE: EnhancedCode = EnhancedCode::new(5, 3, 4);
-    /// Its time is over (RFC 3463 3.5).
+    /// The delivery time expired (RFC 3463 3.5).
     pub const EXPIRED: EnhancedCode = EnhancedCode::new(4, 4, 7);
-    /// Nobody answers at the host (RFC 3463 3.5).
+    /// No answer from the host (RFC 3463 3.5).
     pub const NO_ANSWER: EnhancedCode = EnhancedCode::new(4, 4, 1);
     /// The connection broke (RFC 3463 3.5).
     pub const BAD_CONNECTION: EnhancedCode = EnhancedCode::new(4, 4, 2);
-    /// The name could not be looked up now (RFC 3463 3.5).
+    /// The DNS lookup failed temporarily (RFC 3463 3.5).
     pub const DIRECTORY_FAILED: EnhancedCode = EnhancedCode::new(4, 4, 3);
     /// TLS is required and the next hop does not offer it (RFC 3463 3.8, X.7.4).
     pub const NO_TLS: EnhancedCode = EnhancedCode::new(4, 7, 4);
-    /// The TLS handshake failed, or the certificate is not the next hop's (RFC 3463 3.8, X.7.5).
+    /// The TLS handshake failed, or the certificate does not match the next hop (RFC 3463 3.8,
+    /// X.7.5).
     pub const TLS_FAILED: EnhancedCode = EnhancedCode::new(4, 7, 5);
-    /// Our login at the next hop is not possible (RFC 4954 section 6, X.7.8).
+    /// Authentication with the next hop failed (RFC 4954 section 6, X.7.8).
     pub const NO_LOGIN: EnhancedCode = EnhancedCode::new(4, 7, 8);
-    /// The host takes no mail now (RFC 3463 3.4).
+    /// The host is not accepting mail (RFC 3463 3.4).
     pub const NOT_ACCEPTING: EnhancedCode = EnhancedCode::new(4, 3, 2);
-    /// What came back was not SMTP (RFC 3463 3.6).
+    /// The response was not valid SMTP (RFC 3463 3.6).
     pub const PROTOCOL: EnhancedCode = EnhancedCode::new(4, 5, 0);
 }
 

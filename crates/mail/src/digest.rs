@@ -2,54 +2,55 @@
 
 use std::fmt;
 
-/// xxh3-128 of a body. It finds damage; it is no signature: nodes are authenticated by their certificates.
+/// The xxh3-128 hash of a body. Detects corruption but is not cryptographic; nodes are
+/// authenticated by their certificates.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Digest(pub [u8; 16]);
 
 impl Digest {
-    /// The digest of a whole body.
+    /// Computes the digest of a complete body.
     pub fn compute(body: &[u8]) -> Digest {
         Digest(xxhash_rust::xxh3::xxh3_128(body).to_be_bytes())
     }
 
-    /// From 16 octets as they travel; `None` for any other length.
+    /// Parses the 16-byte wire form. Returns `None` for any other length.
     pub fn from_slice(bytes: &[u8]) -> Option<Digest> {
         bytes.try_into().ok().map(Digest)
     }
 }
 
-/// Builds a [`Digest`] from a body that comes in pieces.
+/// Computes a [`Digest`] incrementally.
 #[derive(Clone, Default)]
 pub struct Digester(xxhash_rust::xxh3::Xxh3);
 
 impl Digester {
-    /// Takes the next octets of the body.
+    /// Hashes the next bytes of the body.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }
 
-    /// The digest of all octets so far.
+    /// Returns the digest of the bytes so far.
     pub fn finish(&self) -> Digest {
         Digest(self.0.digest128().to_be_bytes())
     }
 }
 
-/// The first octets of a body: the fields that the relay added. They are known at the final dot only, when the content is stored
-/// already, so each part has a digest of its own.
+/// Size and digest of the header fields that the relay prepends to a body. They are known only at
+/// the final dot, after the content is stored, so they have a separate digest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HeadDigest {
-    /// Octets.
+    /// Size in bytes.
     pub size: u32,
-    /// Of these octets.
+    /// Digest of the prepended fields.
     pub digest: Digest,
 }
 
-/// What the parts of a body must be.
+/// The expected digests of a body's parts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BodyDigest {
-    /// `None`: the body has one part.
+    /// The prepended header fields, or `None` if the body has a single part.
     pub head: Option<HeadDigest>,
-    /// Of what follows the head.
+    /// Digest of the content after the head.
     pub content: Digest,
 }
 
@@ -63,7 +64,7 @@ impl From<Digest> for BodyDigest {
 }
 
 impl BodyDigest {
-    /// Whether these are the digests of `body`.
+    /// Returns whether `body` matches these digests.
     pub fn matches(self, body: &[u8]) -> bool {
         let mut check = BodyVerifier::new(self);
         check.update(body);
@@ -71,18 +72,18 @@ impl BodyDigest {
     }
 }
 
-/// Compares a body that comes in pieces with its digests.
+/// Verifies a body against its digests incrementally.
 #[derive(Clone)]
 pub struct BodyVerifier {
     expected: BodyDigest,
-    /// Octets of the head that are still to come.
+    /// Bytes of the head not yet received.
     head_left: usize,
     damaged: bool,
     digester: Digester,
 }
 
 impl BodyVerifier {
-    /// Nothing came yet.
+    /// Creates a verifier for the given digests.
     pub fn new(expected: BodyDigest) -> BodyVerifier {
         BodyVerifier {
             expected,
@@ -92,7 +93,7 @@ impl BodyVerifier {
         }
     }
 
-    /// Takes the next octets of the body.
+    /// Hashes the next bytes of the body.
     pub fn update(&mut self, bytes: &[u8]) {
         let (head, content) = bytes.split_at(self.head_left.min(bytes.len()));
         if !head.is_empty() {
@@ -106,7 +107,7 @@ impl BodyVerifier {
         self.digester.update(content);
     }
 
-    /// Whether all octets so far are the body.
+    /// Returns whether the bytes so far match the expected digests.
     pub fn is_valid(&self) -> bool {
         self.head_left == 0 && !self.damaged && self.digester.finish() == self.expected.content
     }

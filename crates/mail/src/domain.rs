@@ -15,10 +15,12 @@ use crate::limits::{DOMAIN_BYTES_MAX, LABEL_BYTES_MAX};
 pub struct Domain(Arc<str>);
 
 impl Domain {
-    /// Parses a domain; U-labels (RFC 5890) become A-labels. A final dot says that the name is complete, which it is always here.
+    /// Parses a domain, converting U-labels (RFC 5890) to A-labels. A trailing dot is dropped,
+    /// because names are always fully qualified here.
     pub fn parse(text: &str) -> Result<Domain, AddressError> {
         if !text.is_ascii() {
-            // Before Punycode, which takes quadratic time. A character has at most four bytes.
+            // Check before Punycode conversion, which takes quadratic time. A character has at most
+            // four bytes.
             if text.len() > 4 * DOMAIN_BYTES_MAX {
                 return Err(AddressError::DomainTooLong);
             }
@@ -35,12 +37,13 @@ impl Domain {
         Domain::from_ascii(text)
     }
 
-    /// The name of a host that has none.
+    /// Returns `localhost`, the fallback host name.
     pub fn localhost() -> Domain {
         Domain("localhost".into())
     }
 
-    /// RFC 5321 4.1.2: `sub-domain = Let-dig [Ldh-str]`. Underscores are no part of it, and people have mailboxes at such names.
+    /// RFC 5321 4.1.2: `sub-domain = Let-dig [Ldh-str]`. Underscores are also accepted, because
+    /// real mail domains use them.
     fn from_ascii(text: &str) -> Result<Domain, AddressError> {
         let text = text.strip_suffix('.').unwrap_or(text);
         if text.is_empty() {
@@ -87,12 +90,13 @@ impl fmt::Debug for Domain {
     }
 }
 
-/// What stands right of the `@`.
+/// The part of an address after the `@`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Host {
     /// A domain name.
     Domain(Domain),
-    /// An address literal (RFC 5321 4.1.3); general literals are refused, for nobody registered one.
+    /// An address literal (RFC 5321 4.1.3). General literals are rejected, because none is
+    /// registered.
     Literal(IpAddr),
 }
 
@@ -114,7 +118,7 @@ impl Host {
             .map_err(|_| AddressError::BadLiteral)
     }
 
-    /// Where mail for this host goes.
+    /// Returns the delivery destination of this host.
     pub fn destination(&self) -> Destination {
         match self {
             Host::Domain(domain) => Destination(domain.0.clone()),
@@ -133,13 +137,13 @@ impl fmt::Display for Host {
     }
 }
 
-/// Where one transaction can take a message: a recipient domain as lower-case A-label, or an address literal
-/// with its brackets.
+/// The target of one SMTP transaction: a recipient domain in lower-case A-labels, or a bracketed
+/// address literal.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Destination(Arc<str>);
 
 impl Destination {
-    /// Takes text that was already brought into canonical form (see the parsers of this module, or the log).
+    /// Wraps text that is already canonical, such as parser output or a value from the Raft log.
     pub fn from_canonical(text: &str) -> Destination {
         Destination(text.into())
     }
@@ -149,7 +153,7 @@ impl Destination {
         &self.0
     }
 
-    /// The host that this destination names; an error where it was not made from a [`Host`].
+    /// Parses the destination as a host. Fails if it was not created from a [`Host`].
     pub fn host(&self) -> Result<Host, AddressError> {
         Host::parse(&self.0)
     }

@@ -1,8 +1,9 @@
-//! Delivery reports (RFC 3461 section 6, RFC 3462, RFC 3464, RFC 6533): a pure function of plain values.
+//! Composes delivery status notifications, or DSNs (RFC 3461 section 6, RFC 3462, RFC 3464,
+//! RFC 6533), without I/O.
 //!
-//! A report is 7-bit clean whatever it quotes, so that every hop takes it: a report that is refused is lost. Text that is not
-//! ASCII, or has long lines, is quoted-printable; addresses that are not ASCII have the 7-bit form of RFC 6533. One thing cannot
-//! be written so: the address that the report itself goes to. Where that is not ASCII, the report wants SMTPUTF8 of its next hops.
+//! A rejected DSN is lost, so DSNs are 7-bit clean and acceptable to every hop. Non-ASCII text and
+//! long lines use quoted-printable, and non-ASCII addresses use the 7-bit form of RFC 6533. The
+//! exception is the DSN's own recipient: if that address is not ASCII, the DSN requires SMTPUTF8.
 
 mod about;
 mod seven_bit;
@@ -14,82 +15,86 @@ use crate::reply::{EnhancedCode, truncate_utf8};
 use crate::time::date;
 use about::OriginalFields;
 
-/// What is reported of all its recipients.
+/// The outcome that a DSN reports for all its recipients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum DsnAction {
-    /// They will not get it (RFC 3464 2.3.3).
+    /// Delivery failed permanently (RFC 3464 2.3.3).
     Failed,
-    /// It is still being tried.
+    /// Delivery is still being retried.
     Delayed,
-    /// Another server has it, which does not tell more.
+    /// The message was relayed to a server that will not send DSNs.
     Relayed,
 }
 
-/// One recipient.
+/// The per-recipient fields of a DSN.
 #[derive(Clone, Debug)]
 pub struct ReportedRecipient<'a> {
-    /// As it stood in RCPT.
+    /// The address as given in RCPT.
     pub address: &'a str,
-    /// The address that the sender wrote to, with its type (ORCPT, decoded); empty: not known.
+    /// The original recipient with its address type (decoded ORCPT), or empty if unknown.
     pub original: &'a str,
-    /// What happened, as a code. Of what failed, class 5 is the next hop's final word, and class 4 says that the time for trying
-    /// was over (RFC 3463 section 2): who reads it must not take the address for a wrong one. Of what is delayed it is 4.
+    /// The status code. For failures, class 5 means the next hop rejected the recipient, and class
+    /// 4 means retries expired (RFC 3463 section 2), which does not imply an invalid address.
+    /// Delays use class 4.
     pub status: EnhancedCode,
-    /// Reply code and text of the next hop; `None`: it said nothing.
+    /// Reply code and text of the next hop, or `None` if there was no reply.
     pub reply: Option<(u16, &'a str)>,
-    /// What happened, for people, where there is no reply.
+    /// Human-readable cause, used when there is no reply.
     pub reason: &'a str,
-    /// The host that was spoken to; `None`: none was reached.
+    /// The host that was contacted, or `None` if none was reached.
     pub remote_host: Option<&'a str>,
-    /// Last attempt, in milliseconds since the Unix epoch; `None`: there was none, or nobody knows when.
+    /// Time of the last attempt in milliseconds since the Unix epoch, or `None` if there was none
+    /// or it is unknown.
     pub last_attempt_millis: Option<u64>,
-    /// For delayed: until when it is tried.
+    /// For delay notifications, the time at which retries end.
     pub will_retry_until_millis: Option<u64>,
 }
 
-/// What a report is made from.
+/// The input for composing a DSN.
 #[derive(Clone, Debug)]
 pub struct Dsn<'a> {
-    /// What is reported.
+    /// The outcome to report.
     pub action: DsnAction,
-    /// The name of who reports: a domain. The report comes from its postmaster.
+    /// Domain of the reporting MTA. The DSN is sent from its postmaster.
     pub reporting_mta: &'a str,
-    /// Makes the boundary and the Message-ID; the report's own ULID as text is right.
+    /// Unique ID for the MIME boundary and the Message-ID, normally the DSN's own ULID.
     pub id: &'a str,
-    /// The instant of the report, in milliseconds since the Unix epoch.
+    /// Creation time of the DSN, in milliseconds since the Unix epoch.
     pub now_millis: u64,
-    /// The return path of the message: never empty, for a report is never reported on.
+    /// Return path of the original message. Never empty, because DSNs never trigger DSNs.
     pub return_path: &'a str,
     /// The id under which the message was queued.
     pub queue_id: &'a str,
-    /// When it came, in milliseconds since the Unix epoch.
+    /// Arrival time of the original message, in milliseconds since the Unix epoch.
     pub arrival_millis: u64,
-    /// At least one.
+    /// The recipients to report on. Never empty.
     pub recipients: &'a [ReportedRecipient<'a>],
-    /// The header block of the message, perhaps with its empty line; cut at [`RETURNED_HEADER_BYTES_MAX`].
+    /// The original header block, optionally with its blank line. Truncated to
+    /// [`RETURNED_HEADER_BYTES_MAX`].
     pub original_header: &'a [u8],
-    /// What follows the header block, where the whole message is to come back. A message that is not of seven bits comes back without:
-    /// its header says enough, and a report must reach its reader.
+    /// The original body, if the full message should be returned. Omitted from the DSN unless it is
+    /// 7-bit clean, so that the DSN stays deliverable.
     pub original_content: Option<&'a [u8]>,
-    /// The sender's own name for the mail (ENVID, decoded); empty: none.
+    /// The sender's envelope ID (decoded ENVID), or empty if none.
     pub envelope_id: &'a str,
 }
 
-/// A composed report.
+/// A composed DSN.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ComposedDsn {
     /// The whole message, with CRLF line ends.
     pub bytes: Vec<u8>,
-    /// Octets of its header block with the empty line.
+    /// Size of the header block in bytes, including the blank line.
     pub header_size: usize,
     /// Header Message-ID with its angle brackets.
     pub message_id: String,
-    /// It goes to an address that is not ASCII, which stands in its header; all else is of seven bits.
+    /// Whether the DSN's recipient address is non-ASCII. That address appears in the header;
+    /// everything else is 7-bit.
     pub smtputf8: bool,
 }
 
 impl Dsn<'_> {
-    /// The whole message.
+    /// Builds the complete DSN message.
     pub fn compose(&self) -> ComposedDsn {
         let boundary = format!("=_{}", self.id);
         let message_id = format!("<{}@{}>", self.id, self.reporting_mta);
@@ -150,7 +155,7 @@ impl Dsn<'_> {
         text
     }
 
-    /// The part for people.
+    /// Builds the human-readable part.
     fn human_readable_part(&self) -> String {
         let mut text = format!("This is the mail system at {}.\r\n\r\n", self.reporting_mta);
         text.push_str(match self.action {
@@ -177,7 +182,7 @@ impl Dsn<'_> {
                 Some((code, detail)) => format!("{code} {detail}"),
                 None => recipient.reason.to_owned(),
             };
-            // Nobody is quoted who said nothing.
+            // Name the remote host only if it replied.
             if let (Some(host), Some(_)) = (recipient.remote_host, recipient.reply) {
                 let _ = write!(text, "    {} said:\r\n", sanitize(host));
             }
@@ -194,7 +199,7 @@ impl Dsn<'_> {
         text
     }
 
-    /// The part for programs (RFC 3464 section 2): ASCII by the way it is written.
+    /// Writes the machine-readable part (RFC 3464 section 2), which is always ASCII.
     fn write_status_part(&self, text: &mut String, boundary: &str) {
         let _ = write!(
             text,
@@ -218,7 +223,7 @@ impl Dsn<'_> {
     /// RFC 3464 section 2.3.
     fn recipient_status(&self, text: &mut String, recipient: &ReportedRecipient<'_>) {
         let address = one_line(recipient.address, usize::MAX);
-        // RFC 6533 section 3: the address type `utf-8` for what rfc822 cannot say.
+        // RFC 6533 section 3: non-ASCII addresses use the address type `utf-8`.
         let (kind, address) = match address.is_ascii() {
             true => ("rfc822;", address),
             false => ("utf-8;", seven_bit::encode_address(&address)),
@@ -244,7 +249,7 @@ impl Dsn<'_> {
             let host = seven_bit::escape_non_ascii(&sanitize(host));
             seven_bit::write_field(text, "Remote-MTA", ["dns;", &host]);
         }
-        // `smtp` only for what a next hop really said (RFC 3464 2.3.6).
+        // The `smtp` type is only for actual replies from a next hop (RFC 3464 2.3.6).
         let diagnostic = match recipient.reply {
             Some((code, detail)) => format!("smtp; {code} {}", sanitize(detail)),
             None => format!("X-Postroad; {}", sanitize(recipient.reason)),
@@ -260,7 +265,7 @@ impl Dsn<'_> {
         }
     }
 
-    /// The header block as it may stand in a part: whole lines, without the empty line.
+    /// Returns the original header block, truncated to whole lines and without the blank line.
     fn returned_header(&self) -> Vec<u8> {
         let mut header = self.original_header;
         if header.len() > RETURNED_HEADER_BYTES_MAX {
@@ -276,7 +281,7 @@ impl Dsn<'_> {
     }
 }
 
-/// How long something took, in the largest unit that says it well.
+/// Formats a duration in minutes, hours or days.
 fn format_duration(millis: u64) -> String {
     let minutes = millis / 60_000;
     let (count, unit) = match minutes {
@@ -288,15 +293,15 @@ fn format_duration(millis: u64) -> String {
     format!("{count} {unit}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Media type of text for people, and its charset where it is plain.
+/// Media type and 7-bit charset parameter of the human-readable part.
 const TEXT: (&str, &str) = ("text/plain", "; charset=us-ascii");
-/// Of a returned message.
+/// Media type of a returned message.
 const MESSAGE: (&str, &str) = ("message/rfc822", "");
-/// Of returned header blocks (RFC 3462 section 2).
+/// Media type of a returned header block (RFC 3462 section 2).
 const HEADERS: (&str, &str) = ("text/rfc822-headers", "");
 
-/// A part with text of whatever kind: as it is where every hop takes that, else quoted-printable. The boundary is in neither: what
-/// is quoted was written before the report's id was drawn.
+/// Writes a MIME part, verbatim if 7-bit clean and otherwise as quoted-printable. The boundary
+/// cannot occur in the content, which predates the DSN's ID.
 fn write_part(text: &mut String, boundary: &str, about: &str, kind: (&str, &str), content: &[u8]) {
     let plain = Some(content).filter(|content| seven_bit::is_seven_bit_clean(content));
     let plain = plain.and_then(|content| std::str::from_utf8(content).ok());
@@ -304,7 +309,7 @@ fn write_part(text: &mut String, boundary: &str, about: &str, kind: (&str, &str)
     let (charset, encoding) = match plain {
         Some(_) => (usual, "7bit"),
         None if std::str::from_utf8(content).is_ok() => ("; charset=utf-8", "quoted-printable"),
-        // The octets as they came: nobody here knows what they mean.
+        // The charset is unknown, so preserve the raw bytes.
         None => ("; charset=unknown-8bit", "quoted-printable"),
     };
     let _ = write!(
@@ -319,7 +324,8 @@ fn write_part(text: &mut String, boundary: &str, about: &str, kind: (&str, &str)
     text.push_str("\r\n");
 }
 
-/// Without characters that would begin a line or a field.
+/// Truncates `text` to `max` bytes and replaces control characters, which could start a new line or
+/// field.
 fn one_line(text: &str, max: usize) -> String {
     truncate_utf8(text, max)
         .chars()
@@ -327,12 +333,12 @@ fn one_line(text: &str, max: usize) -> String {
         .collect()
 }
 
-/// What somebody else said: one line of bounded length, which cannot reorder the text around it.
+/// Sanitizes untrusted text into one bounded line that cannot reorder the surrounding text.
 fn sanitize(text: &str) -> String {
     one_line(text, DIAGNOSTIC_BYTES_MAX).replace(crate::escape::is_unsafe, " ")
 }
 
-/// Indented lines of some 70 columns.
+/// Appends text as indented lines of about 70 columns.
 fn wrap(text: &mut String, detail: &str) {
     let mut column = 0;
     for word in detail.split_whitespace() {

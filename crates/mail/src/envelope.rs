@@ -5,25 +5,27 @@ use std::collections::BTreeMap;
 use crate::address::{Mailbox, ReversePath};
 use crate::notify::{MessageDsn, RecipientDsn};
 
-/// Who sends to whom, and what the message needs of a next hop.
+/// The sender and recipients of a message, and the SMTP extensions that it requires.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Envelope {
-    /// Where reports go.
+    /// The address to which bounces are sent.
     pub return_path: ReversePath,
     /// At most [`crate::limits::RECIPIENTS_MAX`], in the order of their RCPT.
     pub recipients: Vec<Mailbox>,
-    /// At the edge: BODY=8BITMIME was declared (RFC 6152). To a next hop: the content has octets above 127.
+    /// At the edge: BODY=8BITMIME was declared (RFC 6152). On delivery: the content has non-ASCII
+    /// bytes.
     pub eight_bit: bool,
-    /// At the edge: SMTPUTF8 was declared (RFC 6531). To a next hop: the header block needs it; addresses speak for themselves.
+    /// At the edge: SMTPUTF8 was declared (RFC 6531). On delivery: the header block requires it;
+    /// addresses are checked separately.
     pub smtputf8: bool,
-    /// What the sender wants to be told of the message.
+    /// Message-level DSN parameters.
     pub dsn: MessageDsn,
-    /// What it wants to be told of a recipient, by the position in `recipients`, where it said so.
+    /// DSN parameters of the recipients that have any, keyed by index into `recipients`.
     pub recipient_dsn: BTreeMap<usize, RecipientDsn>,
 }
 
 impl Envelope {
-    /// Without recipients yet.
+    /// Creates an envelope with no recipients.
     pub fn new(return_path: ReversePath) -> Envelope {
         Envelope {
             return_path,

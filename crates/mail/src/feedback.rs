@@ -1,8 +1,10 @@
-//! The addresses of a return path domain at which late bounces and complaints arrive, recognized by their shape.
+//! The addresses of a return path domain at which late bounces and complaints arrive, recognized by
+//! their shape.
 
 use crate::Mailbox;
 
-/// The local part that people register with feedback loops. It is unusual, because the domain may have mailboxes too.
+/// The local part that people register with feedback loops. It is unusual, because the domain may
+/// have mailboxes too.
 pub const FEEDBACK_LOOP: &str = "feedback-loop";
 /// Begins a signed return path; the digit is the version of the format.
 pub const PREFIX: &str = "pr1-";

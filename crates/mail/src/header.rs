@@ -1,47 +1,48 @@
-//! Header scanning while the content streams: the block's length, `Received` fields, a few values. No MIME tree.
+//! Streaming header scanner that extracts the block size, the `Received` count and a few field
+//! values, without parsing MIME.
 
 use memchr::memchr;
 
 use crate::limits::{FIELD_BYTES_MAX, HEADER_BYTES_MAX, MESSAGE_ID_BYTES_MAX};
 use crate::reply::truncate_utf8;
 
-/// What a header block says.
+/// Values extracted from a header block.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct HeaderSummary {
-    /// Octets of the block with its empty line.
+    /// Size of the block in bytes, including the blank line.
     pub size: usize,
-    /// `Received` fields.
+    /// Number of `Received` fields.
     pub received: u32,
-    /// Value of the first Message-ID, at most [`MESSAGE_ID_BYTES_MAX`] octets.
+    /// Value of the first Message-ID, at most [`MESSAGE_ID_BYTES_MAX`] bytes.
     pub message_id: Option<String>,
     /// Value of the first From, unfolded.
     pub from: Option<String>,
     /// Value of the first Subject, unfolded.
     pub subject: Option<String>,
-    /// There is a Date.
+    /// Whether a Date field is present.
     pub has_date: bool,
-    /// Octets above 127 stand in it.
+    /// Whether the block has non-ASCII bytes.
     pub eight_bit: bool,
 }
 
-/// Above so many octets without an end.
+/// The header block exceeds the given limit in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the header block is longer than {0} octets")]
 pub struct HeaderTooLarge(pub usize);
 
-/// Takes content in pieces and looks at its header block only.
+/// Incrementally scans the header block of a message and ignores the body.
 #[derive(Clone, Debug)]
 pub struct HeaderScanner {
-    /// Octets that the block may have.
+    /// Maximum size of the block in bytes.
     bytes_max: usize,
     summary: HeaderSummary,
-    /// The present line as far as it came, cut at [`FIELD_BYTES_MAX`].
+    /// The partial current line, truncated to [`FIELD_BYTES_MAX`].
     line: Vec<u8>,
-    /// Octets of the present line, uncut.
+    /// Untruncated length of the current line in bytes.
     line_bytes: usize,
-    /// Octets above 127 stand in the present line, wherever.
+    /// Whether the untruncated current line has non-ASCII bytes.
     line_eight_bit: bool,
-    /// The value that continuation lines belong to.
+    /// The field that continuation lines are appended to.
     open: Option<Field>,
     done: bool,
 }
@@ -60,7 +61,7 @@ impl Default for HeaderScanner {
 }
 
 impl HeaderScanner {
-    /// For a block of at most `bytes_max` octets.
+    /// Creates a scanner for a block of at most `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> HeaderScanner {
         HeaderScanner {
             bytes_max,
@@ -73,12 +74,12 @@ impl HeaderScanner {
         }
     }
 
-    /// Takes the next piece of content. After an error nothing more is to be pushed.
+    /// Scans the next chunk of content. Must not be called again after an error.
     pub fn push(&mut self, mut piece: &[u8]) -> Result<(), HeaderTooLarge> {
         while !self.done && !piece.is_empty() {
             let end = memchr(b'\n', piece).map(|at| at + 1);
             let part = &piece[..end.unwrap_or(piece.len())];
-            // Before it is cut: what it says where nobody reads on counts too.
+            // Check before truncating, so that discarded bytes count too.
             self.line_eight_bit |= !part.is_ascii();
             if end.is_some() && self.line_bytes == 0 {
                 self.line_bytes = part.len();
@@ -101,12 +102,12 @@ impl HeaderScanner {
         Ok(())
     }
 
-    /// `Received` fields so far.
+    /// Returns the number of `Received` fields so far.
     pub fn received(&self) -> u32 {
         self.summary.received
     }
 
-    /// What was found; the block ends with the content if it did not end before.
+    /// Returns the summary. An unterminated block ends with the content.
     pub fn finish(mut self) -> HeaderSummary {
         if !self.done && self.line_bytes > 0 {
             let line = std::mem::take(&mut self.line);
@@ -121,7 +122,7 @@ impl HeaderScanner {
         .into_iter()
         .flatten()
         {
-            // They go into the queue's rows, into logs and on terminals.
+            // These values end up in queue rows, logs and terminals.
             *text = text
                 .trim()
                 .replace(|c: char| c.is_control() && c != '\t', "?");
@@ -132,8 +133,9 @@ impl HeaderScanner {
         self.summary
     }
 
-    /// Whether the present line, if there is one, is the block's, however it goes on. One that is no field ends the block, and
-    /// no octet of it counts: were it counted while it is incomplete, the packets would decide.
+    /// Returns whether the partial current line, if any, is known to belong to the header block. A
+    /// non-field line ends the block and must not count toward its size, or the result would depend
+    /// on packet boundaries.
     fn line_is_in_header(&self) -> bool {
         self.line_bytes == 0 || self.is_folded(&self.line) || field_name(&self.line).is_some()
     }
@@ -142,7 +144,7 @@ impl HeaderScanner {
         matches!(line.first(), Some(b' ' | b'\t')) && self.summary.size > 0
     }
 
-    /// A whole line, with its end, perhaps cut.
+    /// Processes a complete, possibly truncated, line including its line ending.
     fn finish_line(&mut self, line: &[u8]) {
         let bytes = std::mem::take(&mut self.line_bytes);
         let eight_bit = std::mem::take(&mut self.line_eight_bit);
@@ -181,7 +183,7 @@ impl HeaderScanner {
         }
     }
 
-    /// Only the first of a name counts.
+    /// Starts recording a field's value, unless the field occurred before.
     fn open(&mut self, field: Field, rest: &[u8]) {
         let value = self.value(field);
         if value.is_none() {
@@ -211,7 +213,8 @@ impl HeaderScanner {
     }
 }
 
-/// The name, if the line begins a field. RFC 5322 3.6.8: printable ASCII before a colon; white space before the colon is obsolete but seen (4.5).
+/// Returns the field name if `line` starts a header field: printable ASCII before a colon (RFC 5322
+/// 3.6.8). Accepts obsolete whitespace before the colon (4.5).
 pub fn field_name(line: &[u8]) -> Option<&[u8]> {
     let name = line[..memchr(b':', line)?].trim_ascii_end();
     (!name.is_empty() && name.iter().all(u8::is_ascii_graphic)).then_some(name)
@@ -245,7 +248,8 @@ mod tests {
         assert_eq!(summary.subject.as_deref(), Some("hi"));
     }
 
-    /// The queue refuses texts with NUL, so mail with one in its Message-ID got 451 for ever.
+    /// The queue rejects text with NUL, so a NUL in the Message-ID would cause a 451 on every
+    /// attempt.
     #[test]
     fn values_hold_no_control_characters() {
         let summary = scan("Message-ID: <a\0b\x1b[2J@x>\r\nFrom: A\t<a@b>\r\n\r\n");
@@ -267,7 +271,7 @@ mod tests {
         );
     }
 
-    /// It was refused when it came in many packets, and taken when it came in one.
+    /// The result must not depend on packet boundaries.
     #[test]
     fn long_non_field_line_never_counts_toward_header_size() {
         let field = format!("x: {}\r\n", "y".repeat(995));

@@ -1,9 +1,10 @@
-//! What a message is: addresses, envelope, replies and codes, header scanning, trace headers, delivery reports.
+//! Core mail types: addresses, envelope, replies and codes, header scanning, trace headers and
+//! DSNs.
 //!
-//! Every constructor parses, so a value in hand is valid. Deliberately absent: a MIME tree (crate `mime`
-//! has one), clocks, random sources, serialisation.
+//! Constructors validate their input, so every value is valid. The crate deliberately has no MIME
+//! tree (see the `mime` crate), clocks, randomness or serialization.
 //!
-//! The two types to know are [`Envelope`] (who sends to whom) and [`Reply`] (what one side tells the other).
+//! The main types are [`Envelope`] (sender and recipients) and [`Reply`] (an SMTP reply).
 
 pub use ulid::Ulid;
 
@@ -37,12 +38,14 @@ pub use relay_mark::RelayMark;
 pub use reply::{EnhancedCode, Reply, ReplyError, ReplyLine, ReplyParser};
 pub use shown::AddressDetail;
 
-/// The shard of a message: the low byte of its id, modulo the count of shards, a power of two of at most 256.
+/// Returns a message's shard: the low byte of its ID modulo `shards`, which is a power of two of at
+/// most 256.
 pub fn shard(message: Ulid, shards: u32) -> u32 {
     (message.0 & 0xff) as u32 % shards.max(1)
 }
 
-/// `id` with the low byte of `like`: a report lives in the shard of the message that it tells of.
+/// Returns `id` with the low byte of `like`, so that a DSN is stored in the same shard as its
+/// original message.
 pub fn in_shard_of(id: Ulid, like: Ulid) -> Ulid {
     Ulid((id.0 & !0xff) | (like.0 & 0xff))
 }

@@ -1,37 +1,43 @@
-//! Sizes and counts of a message, each with its unit and reason.
+//! Size and count limits for messages.
 
-/// Octets of a domain (RFC 5321 4.5.3.1.2).
+/// Maximum length of a domain in bytes (RFC 5321 4.5.3.1.2).
 pub const DOMAIN_BYTES_MAX: usize = 255;
 
-/// Octets of one label of a domain (RFC 1035 2.3.4).
+/// Maximum length of a domain label in bytes (RFC 1035 2.3.4).
 pub const LABEL_BYTES_MAX: usize = 63;
 
-/// Octets of a mailbox: a path is at most 256 with its angle brackets (RFC 5321 4.5.3.1.3). The local part has no bound of its
-/// own: 64 octets is what everybody must take (4.5.3.1.1), and return paths that hold a recipient have more.
+/// Maximum length of a mailbox in bytes; a path is at most 256 with its angle brackets (RFC 5321
+/// 4.5.3.1.3). The local part has no separate limit: 64 bytes is only the required minimum
+/// (4.5.3.1.1), and return paths that embed a recipient exceed it.
 pub const MAILBOX_BYTES_MAX: usize = 254;
 
-/// Recipients of one message. RFC 5321 4.5.3.1.8 asks for 100 at least; what is beyond gets 452 and comes again.
+/// Maximum recipients per message. RFC 5321 4.5.3.1.8 requires at least 100. Further recipients get
+/// a 452 and are retried.
 pub const RECIPIENTS_MAX: usize = 1000;
 
-/// `Received` fields of a message before it is called a loop (RFC 5321 6.3 asks for 100 at least).
+/// Maximum `Received` fields before a message counts as looping (RFC 5321 6.3 asks for at least
+/// 100).
 pub const RECEIVED_MAX: u32 = 100;
 
-/// Octets of a header block: a real one has some KiB, and whoever reads headers holds the block in memory.
+/// Maximum size of a header block in bytes. Real blocks are a few KiB, and parsers hold the block
+/// in memory.
 pub const HEADER_BYTES_MAX: usize = 256 * 1024;
 
-/// Octets that are kept of one header field that we look into; longer values are cut, never refused.
+/// Maximum bytes kept of an inspected header field. Longer values are truncated, not rejected.
 pub const FIELD_BYTES_MAX: usize = 2048;
 
-/// Octets of a Message-ID that travel with the message for people.
+/// Maximum bytes of a Message-ID stored with the message for display.
 pub const MESSAGE_ID_BYTES_MAX: usize = 250;
 
-/// Octets of the original header block that a report returns (RFC 3462 section 2 leaves the choice).
+/// Maximum bytes of the original header block returned in a DSN (RFC 3462 section 2 leaves this
+/// open).
 pub const RETURNED_HEADER_BYTES_MAX: usize = 64 * 1024;
 
-/// Octets of reply text that a report quotes for one recipient.
+/// Maximum bytes of reply text that a DSN quotes per recipient.
 pub const DIAGNOSTIC_BYTES_MAX: usize = 1024;
 
-/// Octets of a reply line without its CRLF that we send (RFC 5321 4.5.3.1.5 allows 512 with it).
+/// Maximum length of an outgoing reply line in bytes, excluding CRLF (RFC 5321 4.5.3.1.5 allows 512
+/// with it).
 pub const REPLY_LINE_BYTES_MAX: usize = 510;
 
 const _: () = assert!(RETURNED_HEADER_BYTES_MAX <= HEADER_BYTES_MAX);

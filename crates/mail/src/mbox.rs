@@ -1,10 +1,10 @@
-//! The line between messages of a mailbox file.
+//! Detects the `From ` separator line of mbox files.
 
 use crate::header::field_name;
 
-/// As they stand in the first line of a message in a mailbox file.
+/// Weekday names as written in an mbox separator line.
 const DAYS: [&[u8]; 7] = [b"Mon", b"Tue", b"Wed", b"Thu", b"Fri", b"Sat", b"Sun"];
-/// Words of that line: `From`, the sender, and a date with its time zone.
+/// Maximum words in a separator line: `From`, the sender, and a date with time zone.
 const MBOX_WORDS_MAX: usize = 9;
 
 /// Whether the line starts with `From `, after any number of `>`, and is not the field `From :`.
@@ -20,9 +20,11 @@ fn unquoted(line: &[u8]) -> &[u8] {
     &line[line.iter().take_while(|byte| **byte == b'>').count()..]
 }
 
-/// `From alice@shop.example Thu Dec 17 10:00:00 2026`: the line between messages of a mailbox file, which some programs send too.
+/// Returns whether `line` is an mbox separator such as `From alice@shop.example Thu Dec 17 10:00:00
+/// 2026`, which some programs submit with the message.
 ///
-/// A text may begin with the same word, and name a day and a time. It does not end with a year or a time zone then.
+/// Prose can also start with `From` and mention a day and time, so the line must end with a year or
+/// time zone.
 pub fn is_mbox_line(line: &[u8]) -> bool {
     let is_time = |word: &&[u8]| {
         let mut parts = word.split(|b| *b == b':');

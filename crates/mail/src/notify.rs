@@ -1,28 +1,29 @@
-//! What a sender wants to be told of its mail: the parameters that RFC 3461 adds to MAIL (RET, ENVID) and RCPT (NOTIFY, ORCPT).
-//! ENVID and ORCPT keep the form in which they came (xtext), so that they are passed on as they are. Only raw UTF-8 is escaped.
+//! The DSN parameters that RFC 3461 adds to MAIL (RET, ENVID) and RCPT (NOTIFY, ORCPT). ENVID and
+//! ORCPT stay xtext-encoded, so they are relayed unchanged. Only raw UTF-8 is escaped.
 
 use std::fmt;
 
-/// Octets of ENVID (RFC 3461 section 4.4).
+/// Maximum length of ENVID in bytes (RFC 3461 section 4.4).
 pub const ENVID_BYTES_MAX: usize = 100;
-/// Octets of ORCPT (RFC 3461 section 4.2).
+/// Maximum length of ORCPT in bytes (RFC 3461 section 4.2).
 pub const ORCPT_BYTES_MAX: usize = 500;
 
-/// NOTIFY: of which ends of a recipient the sender wants to hear. Without it a failure is told, and a delay too.
+/// The NOTIFY parameter: which delivery outcomes trigger a DSN. If it is absent, failures and
+/// delays do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Notify {
-    /// It was delivered, or given to a server that tells nobody.
+    /// Notify on delivery, or on relay to a server without DSN support.
     pub success: bool,
-    /// It will not be.
+    /// Notify on permanent failure.
     pub failure: bool,
-    /// It is late.
+    /// Notify on delay.
     pub delay: bool,
 }
 
 const WORDS: [&str; 3] = ["SUCCESS", "FAILURE", "DELAY"];
 
 impl Notify {
-    /// Reads `NEVER`, or a list of the other words.
+    /// Parses `NEVER`, or a comma-separated list of `SUCCESS`, `FAILURE` and `DELAY`.
     pub fn parse(text: &str) -> Option<Notify> {
         if text.eq_ignore_ascii_case("NEVER") {
             return Some(Notify::default());
@@ -37,13 +38,13 @@ impl Notify {
         Some(Notify::from(flags))
     }
 
-    /// As a number, for storage: 0 is NEVER.
+    /// Encodes the flags as a bit set for storage. 0 means NEVER.
     pub fn bits(self) -> u8 {
         let flags = [self.success, self.failure, self.delay];
         (0..3).map(|n| u8::from(flags[n]) << n).sum()
     }
 
-    /// The reverse; `None` for what is no such number.
+    /// Decodes a stored bit set. Returns `None` if unknown bits are set.
     pub fn from_bits(bits: u8) -> Option<Notify> {
         (bits < 8).then(|| Notify::from([0, 1, 2].map(|n| bits >> n & 1 == 1)))
     }
@@ -71,12 +72,12 @@ impl fmt::Display for Notify {
     }
 }
 
-/// What RCPT asked for.
+/// The DSN parameters of a RCPT command.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RecipientDsn {
     /// NOTIFY.
     pub notify: Option<Notify>,
-    /// ORCPT: the address that the sender wrote to, before anybody changed it; empty: not given.
+    /// ORCPT: the recipient address before any rewriting, or empty if not given.
     pub original: String,
 }
 
@@ -86,8 +87,8 @@ impl RecipientDsn {
         self.notify.is_none() && self.original.is_empty()
     }
 
-    /// Adds the notifications that another RCPT for the same address asks for. ORCPT has one value,
-    /// so it stays as it is.
+    /// Adds the notifications requested by another RCPT for the same address. ORCPT is
+    /// single-valued and stays unchanged.
     pub fn merge(&mut self, other: &RecipientDsn) {
         const IMPLIED: Notify = Notify {
             success: false,
@@ -103,8 +104,9 @@ impl RecipientDsn {
 
     /// Returns the stored form of an ORCPT value, or `None` if the value is not valid.
     ///
-    /// An address of the type `utf-8` may hold raw UTF-8 (RFC 6533 section 3). That becomes `\x{HEX}`, which every next hop accepts.
-    /// If the escapes make the value too long to pass on, the result is empty: the recipient is accepted without ORCPT.
+    /// An address of the type `utf-8` may hold raw UTF-8 (RFC 6533 section 3). That becomes
+    /// `\x{HEX}`, which every next hop accepts. If the escapes make the value too long to pass on,
+    /// the result is empty: the recipient is accepted without ORCPT.
     pub fn parse_orcpt(text: &str) -> Option<String> {
         let (kind, _) = text.split_once(';')?;
         if text.is_ascii() || !kind.eq_ignore_ascii_case("utf-8") {
@@ -122,7 +124,8 @@ impl RecipientDsn {
         valid.then_some(escaped)
     }
 
-    /// Whether `text` is fit for ORCPT: a type, a semicolon, an address without spaces.
+    /// Returns whether `text` is a valid ORCPT value: a type, a semicolon and an address without
+    /// spaces.
     pub fn is_valid_orcpt(text: &str) -> bool {
         let parts = text.split_once(';');
         parts.is_some_and(|(kind, address)| !kind.is_empty() && !address.is_empty())
@@ -131,21 +134,21 @@ impl RecipientDsn {
     }
 }
 
-/// RET: how much of a message a report of its failure brings back.
+/// The RET parameter: how much of the original message a bounce includes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReturnContent {
-    /// FULL.
+    /// `FULL`: the entire message.
     Whole,
-    /// HDRS.
+    /// `HDRS`: only the header.
     Header,
 }
 
-/// What MAIL asked for.
+/// The DSN parameters of a MAIL command.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MessageDsn {
     /// RET.
     pub returned: Option<ReturnContent>,
-    /// ENVID: the sender's own name for this mail; empty: not given.
+    /// ENVID: the sender's identifier for the message, or empty if not given.
     pub envid: String,
 }
 
@@ -155,18 +158,19 @@ impl MessageDsn {
         self.returned.is_none() && self.envid.is_empty()
     }
 
-    /// Whether `text` is fit for ENVID.
+    /// Returns whether `text` is a valid ENVID value.
     pub fn is_valid_envid(text: &str) -> bool {
         !text.is_empty() && text.len() <= ENVID_BYTES_MAX && is_xtext(text)
     }
 }
 
-/// Printable ASCII without spaces. RFC 3461 section 4 wants `+` and `=` as `+2B` and `+3D`; not all programs know.
+/// Accepts any printable ASCII without spaces. RFC 3461 section 4 requires `+2B` and `+3D` for `+`
+/// and `=`, but not all clients comply.
 fn is_xtext(text: &str) -> bool {
     text.bytes().all(|b| b.is_ascii_graphic())
 }
 
-/// What xtext stands for: `+HH` is an octet. What is no such pair stays as it is.
+/// Decodes xtext, in which `+HH` is one byte. Invalid escapes are left unchanged.
 pub fn from_xtext(text: &str) -> String {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();

@@ -1,17 +1,17 @@
-//! The mark by which a delivery node recognizes the edge nodes of its own relay.
+//! Loop detection: a marker by which a delivery node recognizes the edge nodes of its own relay.
 //!
-//! An edge ends the first line of its EHLO or HELO reply with it. It is part of the session and not
-//! of the message, so no tenant can remove it, and a content filter that returns our mail from its
-//! own address keeps working. It is no secret: a server that copies it only makes us defer the mail
-//! for that server.
+//! An edge appends the marker to the first line of its EHLO or HELO reply. It is not part of the
+//! message, so tenants cannot remove it, and content filters that reinject mail from their own
+//! address keep working. It is not secret: a server that copies it only causes its own mail to be
+//! deferred.
 
 use std::fmt::Write;
 
 use crate::{Digest, Reply};
 
-/// Bytes of the digest that are shown: enough that no two relays share a mark.
+/// Number of digest bytes in the marker; enough to avoid collisions between relays.
 const MARK_BYTES: usize = 8;
-/// The mark of an edge that has not reached its queue yet, and so may belong to any relay.
+/// Marker of an edge that has not reached its queue yet, and so could belong to any relay.
 const UNKNOWN: &str = "(relay starting)";
 
 /// Identifies a relay in its reply to EHLO or HELO.
@@ -19,7 +19,7 @@ const UNKNOWN: &str = "(relay starting)";
 pub struct RelayMark(String);
 
 impl RelayMark {
-    /// The mark of the relay with this cluster id, which is empty while it is not known.
+    /// Creates the marker for a cluster. `cluster_id` is empty while it is unknown.
     pub fn new(cluster_id: &[u8]) -> RelayMark {
         if cluster_id.is_empty() {
             return RelayMark(UNKNOWN.into());
@@ -32,7 +32,7 @@ impl RelayMark {
         RelayMark(text + ")")
     }
 
-    /// The text for that reply.
+    /// Returns the text to append to the EHLO or HELO reply.
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -6,22 +6,22 @@ use std::io::Write;
 
 use crate::limits::REPLY_LINE_BYTES_MAX;
 
-/// Octets of a line beside its text, at most: both codes with their separators, and CRLF.
+/// Maximum overhead of a reply line in bytes: both codes, their separators and CRLF.
 const LINE_FRAME_BYTES: usize = "250 2.999.999 \r\n".len();
 
 /// `class.subject.detail` (RFC 3463 section 2).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct EnhancedCode {
-    /// 2 success, 4 for now, 5 for good.
+    /// 2 for success, 4 for a transient failure, 5 for a permanent failure.
     pub class: u8,
-    /// What it is about.
+    /// The category of the status, such as addressing or policy.
     pub subject: u16,
-    /// What exactly.
+    /// The specific status within the subject.
     pub detail: u16,
 }
 
 impl EnhancedCode {
-    /// Three numbers; the class is 2, 4 or 5.
+    /// Creates a code. `class` must be 2, 4 or 5.
     pub const fn new(class: u8, subject: u16, detail: u16) -> EnhancedCode {
         EnhancedCode {
             class,
@@ -30,7 +30,7 @@ impl EnhancedCode {
         }
     }
 
-    /// Parses exactly one code; `None` where the text is anything else.
+    /// Parses `class.subject.detail`. Returns `None` for any other text.
     pub fn parse(text: &str) -> Option<EnhancedCode> {
         let mut parts = text.split('.');
         let class = match parts.next()? {
@@ -68,19 +68,19 @@ impl fmt::Debug for EnhancedCode {
     }
 }
 
-/// One reply. Made from the table in [`crate::code`], or parsed from a peer's lines.
+/// An SMTP reply, from the table in [`crate::code`] or parsed from a peer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Reply {
-    /// Three digits, the first 2 to 5.
+    /// The three-digit reply code, 2xx to 5xx.
     pub code: u16,
     /// The enhanced status code, where the peer or the table gives one.
     pub enhanced: Option<EnhancedCode>,
-    /// Without codes; a line feed stands between lines.
+    /// The text without codes. Lines are separated by a line feed.
     pub text: Cow<'static, str>,
 }
 
 impl Reply {
-    /// Any reply; prefer the table in [`crate::code`].
+    /// Creates a custom reply. Prefer the table in [`crate::code`].
     pub fn new(
         code: u16,
         enhanced: Option<EnhancedCode>,
@@ -93,27 +93,27 @@ impl Reply {
         }
     }
 
-    /// The text, line by line; at least one.
+    /// Returns the lines of the text. There is always at least one.
     pub fn lines(&self) -> impl Iterator<Item = &str> {
         self.text.split('\n')
     }
 
-    /// 2yz.
+    /// Returns whether the code is 2xx.
     pub fn is_success(&self) -> bool {
         self.code / 100 == 2
     }
 
-    /// 3yz: go on.
+    /// Returns whether the code is 3xx.
     pub fn is_intermediate(&self) -> bool {
         self.code / 100 == 3
     }
 
-    /// 4yz: for now.
+    /// Returns whether the code is 4xx.
     pub fn is_transient(&self) -> bool {
         self.code / 100 == 4
     }
 
-    /// 5yz: for good.
+    /// Returns whether the code is 5xx.
     pub fn is_permanent(&self) -> bool {
         self.code / 100 == 5
     }
@@ -123,7 +123,7 @@ impl Reply {
         self.code == 421
     }
 
-    /// The reply as it goes over the wire. A line that would be too long is cut (RFC 5321 4.5.3.1.5).
+    /// Appends the wire format to `out`, truncating overlong lines (RFC 5321 4.5.3.1.5).
     pub fn write_to(&self, out: &mut Vec<u8>) {
         let mut lines = self.lines().peekable();
         while let Some(line) = lines.next() {
@@ -135,13 +135,13 @@ impl Reply {
                 let _ = write!(out, "{enhanced} ");
             }
             let text = truncate_utf8(line, REPLY_LINE_BYTES_MAX - (out.len() - start));
-            // What came from elsewhere must not begin a line of its own.
+            // Replace CR so that untrusted text cannot inject a line.
             out.extend(text.bytes().map(|b| if b == b'\r' { b' ' } else { b }));
             out.extend_from_slice(b"\r\n");
         }
     }
 
-    /// The reply as it goes over the wire.
+    /// Returns the reply in wire format.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.write_to(&mut out);
@@ -149,7 +149,7 @@ impl Reply {
     }
 }
 
-/// On one line, for logs and reports.
+/// Formats the reply on one line, for logs and DSNs.
 impl fmt::Display for Reply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:03}", self.code)?;
@@ -160,25 +160,25 @@ impl fmt::Display for Reply {
     }
 }
 
-/// At most `max` octets of `text`, never half a character.
+/// Truncates `text` to at most `max` bytes at a character boundary.
 pub(crate) fn truncate_utf8(text: &str, max: usize) -> &str {
     &text[..text.floor_char_boundary(max)]
 }
 
-/// A line of a reply, before its CRLF was taken away.
+/// One parsed line of a reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReplyLine<'a> {
-    /// Three digits.
+    /// The three-digit reply code.
     pub code: u16,
-    /// No hyphen follows the code.
+    /// Whether this is the last line, meaning that no hyphen follows the code.
     pub last: bool,
-    /// What follows the code and its separator.
+    /// The text after the code and its separator.
     pub text: &'a [u8],
 }
 
 impl ReplyLine<'_> {
-    /// Parses one line without its end; `None` where it is no reply (RFC 5321 4.2). The second digit may be any: real
-    /// servers answer 571.
+    /// Parses a line without its line ending. Returns `None` if it is not a reply (RFC 5321 4.2).
+    /// Any second digit is accepted, because real servers send codes such as 571.
     pub fn parse(line: &[u8]) -> Option<ReplyLine<'_>> {
         let (digits, rest) = line.split_at_checked(3)?;
         if !digits.iter().all(u8::is_ascii_digit) || !(b'2'..=b'5').contains(&digits[0]) {
@@ -186,7 +186,7 @@ impl ReplyLine<'_> {
         }
         let code = digits.iter().fold(0, |n, d| n * 10 + u16::from(d - b'0'));
         match rest.split_first() {
-            // RFC 5321 4.2: a receiver takes the code alone.
+            // RFC 5321 4.2: clients must accept a code without text.
             None => Some(ReplyLine {
                 code,
                 last: true,
@@ -207,8 +207,8 @@ impl ReplyLine<'_> {
     }
 }
 
-/// Gathers the lines of one reply. Where they differ in their code, which RFC 5321 4.2.1 forbids, the last one counts, for only
-/// then the server knew what it wanted to say.
+/// Assembles the lines of a multi-line reply. If their codes differ, which RFC 5321 4.2.1 forbids,
+/// the last code wins because it reflects the server's final decision.
 #[derive(Debug, Default)]
 pub struct ReplyParser {
     begun: bool,
@@ -216,20 +216,20 @@ pub struct ReplyParser {
     text: String,
 }
 
-/// What [`ReplyParser::push`] refuses: the peer no longer speaks SMTP.
+/// Error from [`ReplyParser::push`]: the line is not valid SMTP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ReplyError {
-    /// It has the form of a reply, with a code that SMTP does not have.
+    /// The line looks like a reply, but its code is invalid.
     #[error("a reply has a code that SMTP does not know")]
     Malformed,
-    /// It has not even the form: a warning, a banner, another protocol.
+    /// The line does not look like a reply, for example a warning, a banner or another protocol.
     #[error("a line is no SMTP reply")]
     NotAReply,
 }
 
 impl ReplyParser {
-    /// Takes a line without its end; gives the reply with its last line. Octets that are not printable become spaces. A line that
-    /// is refused changes nothing.
+    /// Parses a line without its line ending, and returns the reply after its last line. Control
+    /// characters become spaces. An error leaves the parser unchanged.
     pub fn push(&mut self, line: &[u8]) -> Result<Option<Reply>, ReplyError> {
         let Some(parsed) = ReplyLine::parse(line) else {
             let code = line.len() >= 3 && line[..3].iter().all(u8::is_ascii_digit);

@@ -1,22 +1,23 @@
-//! How much of people's addresses stands in a log.
+//! Redacts email addresses in logs.
 
 use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 
-/// How much of an address is shown where people read logs that are kept for long, or by others.
+/// How much of an email address appears in logs, which may be retained for long or by third
+/// parties.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AddressDetail {
-    /// All of it: `bob@example.org`.
+    /// The full address: `bob@example.org`.
     #[default]
     Full,
-    /// Its domain: `*@example.org`.
+    /// Only the domain: `*@example.org`.
     Domain,
     /// Nothing: `*`.
     None,
 }
 
-/// The words that name each.
+/// The config name of each level.
 const WORDS: [(&str, AddressDetail); 3] = [
     ("full", AddressDetail::Full),
     ("domain", AddressDetail::Domain),
@@ -24,7 +25,7 @@ const WORDS: [(&str, AddressDetail); 3] = [
 ];
 
 impl AddressDetail {
-    /// A text with each address in it shown this far. What other servers say often quotes one.
+    /// Redacts every address in `text` to this level. Remote replies often quote addresses.
     pub fn redact(self, text: &str) -> Cow<'_, str> {
         if self == AddressDetail::Full || !text.contains('@') {
             return Cow::Borrowed(text);
@@ -36,7 +37,7 @@ impl AddressDetail {
             let local = local_part_start(before);
             let length = domain_length(domain);
             shown.push_str(&before[..local]);
-            // `@example.org` alone is a domain of somebody, and no person.
+            // A bare `@example.org` names a domain, not a person.
             if local < at || self == AddressDetail::None {
                 shown.push('*');
             }
@@ -50,7 +51,8 @@ impl AddressDetail {
         Cow::Owned(shown)
     }
 
-    /// The same of what a server said about mail to `recipient`: many of them name the local part alone.
+    /// Redacts a remote reply about `recipient`, including the bare local part, which many servers
+    /// quote.
     pub fn redact_reply<'a>(self, text: &'a str, recipient: &str) -> Cow<'a, str> {
         let shown = self.redact(text);
         if self == AddressDetail::Full {
@@ -58,7 +60,7 @@ impl AddressDetail {
         }
         let local = recipient.rsplit_once('@').map_or(recipient, |(l, _)| l);
         let local = local.trim_matches('"');
-        // bob+lists is bob's.
+        // Also redact the local part without its `+tag`.
         let person = local.split('+').next().unwrap_or_default();
         let shown = mask_word(shown, local);
         if person == local {
@@ -69,7 +71,7 @@ impl AddressDetail {
     }
 }
 
-/// A text with `*` for a word in it, whatever its letter case.
+/// Replaces each whole-word, case-insensitive occurrence of `word` with `*`.
 fn mask_word<'a>(text: Cow<'a, str>, word: &str) -> Cow<'a, str> {
     let (lower, word) = (text.to_ascii_lowercase(), word.to_ascii_lowercase());
     if word.is_empty() || !lower.contains(&word) {
@@ -90,10 +92,10 @@ fn mask_word<'a>(text: Cow<'a, str>, word: &str) -> Cow<'a, str> {
     Cow::Owned(shown)
 }
 
-/// Where the local part begins that `text` ends with.
+/// Returns the start offset of the local part at the end of `text`.
 fn local_part_start(text: &str) -> usize {
     if let Some(inner) = text.strip_suffix('"') {
-        // Back to the quote that opens it; one behind a backslash belongs to the text (RFC 5321 section 4.1.2).
+        // Find the opening quote, skipping escaped quotes (RFC 5321 section 4.1.2).
         let quotes = inner.match_indices('"').map(|(at, _)| at);
         let mut opening = quotes.filter(|&at| !inner[..at].ends_with('\\'));
         return opening.next_back().unwrap_or(0);
@@ -105,7 +107,7 @@ fn local_part_start(text: &str) -> usize {
     }
 }
 
-/// Octets of the domain that `text` begins with.
+/// Returns the length in bytes of the domain at the start of `text`.
 fn domain_length(text: &str) -> usize {
     if let Some(literal) = text.strip_prefix('[') {
         let belongs = |c: char| c.is_ascii_alphanumeric() || c == ':' || c == '.';
@@ -118,7 +120,7 @@ fn domain_length(text: &str) -> usize {
     }
     let belongs = |c: char| c.is_alphanumeric() || c == '-' || c == '.' || c == '_';
     let length = text.find(|c| !belongs(c)).unwrap_or(text.len());
-    // The full stop of a sentence.
+    // Exclude a period that ends the sentence.
     text[..length].trim_end_matches('.').len()
 }
 

@@ -1,7 +1,8 @@
-//! What programs that submit mail leave out of its header, or should not have put there (RFC 6409 section 8): applications, cron
-//! jobs and printers write a text and nothing else, and large providers refuse mail without Date or Message-ID.
+//! Fixes the header of submitted mail (RFC 6409 section 8) by adding missing fields and removing
+//! unwanted ones. Applications, cron jobs and printers often send only a body, and large providers
+//! reject mail without Date or Message-ID.
 //!
-//! What somebody signed is left as it is.
+//! Signed fields are left unchanged.
 
 use memchr::memchr;
 
@@ -12,11 +13,12 @@ use crate::mbox::{is_mbox_line, starts_like_mbox_line};
 /// Fields that are removed. Blind copies must stay hidden (RFC 5322 section 3.6.3), and only the
 /// final server writes Return-Path (RFC 5321 section 4.4).
 const REMOVED_FIELDS: [&str; 3] = ["bcc", "resent-bcc", "return-path"];
-/// Fields that each message has.
+/// Fields that every message must have.
 const REQUIRED_FIELDS: [&str; 3] = ["from", "date", "message-id"];
-/// Fields that list others, which may neither change nor be added then (RFC 6376 section 3.5, RFC 8617 section 4.1.2).
+/// Signature fields. The fields that they list must not be changed or added (RFC 6376 section 3.5,
+/// RFC 8617 section 4.1.2).
 const SIGNATURES: [&str; 2] = ["dkim-signature", "arc-message-signature"];
-/// Fields of which each message that has a header has one at least.
+/// Common fields, used to tell a real header from body text that looks like one.
 const COMMON_FIELDS: [&str; 11] = [
     "return-path",
     "from",
@@ -30,44 +32,44 @@ const COMMON_FIELDS: [&str; 11] = [
     "message-id",
     "mime-version",
 ];
-/// The same: how the names of others begin.
+/// Field name prefixes that also identify a real header.
 const COMMON_FIELD_PREFIXES: [&str; 5] = ["x-", "content-", "resent-", "received", "dkim-"];
 
-/// What a header gets where it has none.
+/// Default values for required header fields that a message lacks.
 #[derive(Clone, Debug)]
 pub struct DefaultFields {
-    /// The author's address; `None`: the null path, or one that cannot stand in a header of ASCII.
+    /// The author's address. `None` for the null path or a non-ASCII address.
     pub from: Option<String>,
-    /// See [`crate::time::date`].
+    /// The Date value; see [`crate::time::date`].
     pub date: String,
-    /// With its angle brackets.
+    /// The Message-ID, including angle brackets.
     pub message_id: String,
 }
 
-/// Collects a message's header block, and gives it on in order.
+/// Buffers the header block of a submitted message and fixes it once it is complete.
 #[derive(Debug)]
 pub struct SubmittedHeader {
     defaults: DefaultFields,
     buffer: Vec<u8>,
     /// The end of the leading lines that start like mbox lines. Fields follow them.
     mbox_end: usize,
-    /// Where the first line begins that is not known to be the block's.
+    /// Offset of the first line not yet known to belong to the header.
     end: usize,
-    /// Octets in which no further line end stands.
+    /// Offset up to which the buffer has been searched for line endings.
     searched: usize,
 }
 
-/// A header block in order.
+/// A submitted message's header after fix-ups.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Submission {
-    /// The block, and what came of the text behind it.
+    /// The fixed header block, followed by the body bytes received so far.
     pub content: Vec<u8>,
-    /// What the block says.
+    /// Summary of the fixed header.
     pub header: HeaderSummary,
 }
 
 impl SubmittedHeader {
-    /// The first octets of a message are next.
+    /// Creates a buffer for the start of a message.
     pub fn new(defaults: DefaultFields) -> SubmittedHeader {
         SubmittedHeader {
             defaults,
@@ -78,7 +80,8 @@ impl SubmittedHeader {
         }
     }
 
-    /// Takes content; gives all that came so far once the block has ended, and wants no more then.
+    /// Buffers `content`. Once the header has ended, returns everything received so far and must
+    /// not be called again.
     pub fn push(&mut self, content: &[u8]) -> Option<Submission> {
         self.buffer.extend_from_slice(content);
         while let Some(length) = memchr(b'\n', &self.buffer[self.searched..]) {
@@ -91,10 +94,11 @@ impl SubmittedHeader {
             }
             let mbox =
                 self.end == self.mbox_end && starts_like_mbox_line(&self.buffer[self.end..next]);
-            // `HeaderScanner` looks no further for a name, and both must see the same end of the block.
+            // `HeaderScanner` truncates lines the same way, and both must agree on where the header
+            // ends.
             let begin = &line[..line.len().min(FIELD_BYTES_MAX)];
             if !folded && !mbox && field_name(begin).is_none() {
-                // A text without an empty line before it.
+                // The body starts without a blank line.
                 return Some(self.compose(self.end));
             }
             if mbox {
@@ -103,16 +107,16 @@ impl SubmittedHeader {
             self.end = next;
         }
         self.searched = self.buffer.len();
-        // A line of text without end; a block of that size was refused before.
+        // This must be an unterminated body line: a header this large was already rejected.
         (self.buffer.len() > 2 * HEADER_BYTES_MAX).then(|| self.compose(self.end))
     }
 
-    /// The message ended within its header, or within the first line of a text.
+    /// Completes a message that ended within its header or its first body line.
     pub fn finish(mut self) -> Submission {
         self.compose(self.end)
     }
 
-    /// Bytes that are held so far.
+    /// Returns the number of buffered bytes.
     pub fn bytes(&self) -> usize {
         self.buffer.len()
     }
@@ -132,11 +136,11 @@ impl SubmittedHeader {
         starts
     }
 
-    /// `text`: where the text begins.
+    /// Builds the fixed header. `text` is the offset at which the body starts.
     fn compose(&mut self, mut text: usize) -> Submission {
         let mut starts = self.field_starts();
-        // `ERROR: the disk is full` looks like a field, and `From now on` like an mbox line.
-        // Without any field that mail has, they are text. Only complete mbox lines are removed.
+        // `ERROR: the disk is full` looks like a field, and `From now on` like an mbox line. Treat
+        // them as body text if no common field is present. Only complete mbox lines are removed.
         if !starts.iter().any(|(name, _)| is_common_field(name)) {
             let lines = self.buffer[..self.mbox_end].split_inclusive(|byte| *byte == b'\n');
             let mbox_lines = lines.take_while(|line| is_mbox_line(line));
@@ -177,7 +181,7 @@ impl SubmittedHeader {
         add("Message-ID", &self.defaults.message_id);
         content.extend_from_slice(b"\r\n");
         let mut scanner = HeaderScanner::new(usize::MAX);
-        // Nothing is above that limit.
+        // Cannot fail, because the limit is `usize::MAX`.
         let _ = scanner.push(&content);
         content.extend_from_slice(&self.buffer[text..]);
         self.buffer = Vec::new();
@@ -188,19 +192,19 @@ impl SubmittedHeader {
     }
 }
 
-/// The field is a signature over those of this name, be it over their absence.
+/// Returns whether the field is a signature that covers `name`, including its absence.
 fn signature_covers((field, text): (&str, &[u8]), name: &str) -> bool {
     let mut words = text.split(|b| !(b.is_ascii_alphanumeric() || *b == b'-'));
     SIGNATURES.contains(&field) && words.any(|word| word.eq_ignore_ascii_case(name.as_bytes()))
 }
 
-/// The field has a name and nothing else.
+/// Returns whether the field has an empty value.
 fn is_empty(field: &[u8]) -> bool {
     let colon = memchr(b':', field).map_or(field.len(), |colon| colon + 1);
     field[colon..].trim_ascii().is_empty()
 }
 
-/// Mail has such fields.
+/// Returns whether `name` is a common mail header field.
 fn is_common_field(name: &str) -> bool {
     COMMON_FIELD_PREFIXES
         .iter()
@@ -426,7 +430,7 @@ mod tests {
             let lines: Vec<String> = lines.collect();
             let taken = submit(&lines.concat());
             let mut rest = &taken[..];
-            // Before a header these are mbox lines.
+            // Before a real header, these are mbox lines.
             let has_header = !taken.starts_with("From: <a@b.example>");
             let is_removed = |line: &String| has_header && starts_like_mbox_line(line.as_bytes());
             for line in lines.into_iter().skip_while(is_removed) {

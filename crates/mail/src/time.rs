@@ -1,11 +1,11 @@
-//! Dates in headers (RFC 5322 section 3.3). The instant comes in as an argument; zone is always UTC.
+//! Formats header dates (RFC 5322 section 3.3), always in UTC.
 
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimePrinter;
 use jiff::tz::TimeZone;
 
-/// `Tue, 14 Nov 2023 22:13:20 +0000` for milliseconds since the Unix epoch. What lies beyond the year 9999 is printed as the
-/// epoch, for no clock says it.
+/// Formats milliseconds since the Unix epoch as `Tue, 14 Nov 2023 22:13:20 +0000`. Times after the
+/// year 9999 are formatted as the epoch.
 pub fn date(unix_millis: u64) -> String {
     let timestamp = i64::try_from(unix_millis)
         .ok()

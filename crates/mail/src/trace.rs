@@ -1,4 +1,4 @@
-//! The trace field that a hop puts before a message (RFC 5321 section 4.4).
+//! The `Received` trace field that each hop prepends to a message (RFC 5321 section 4.4).
 
 use std::fmt::Write;
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ pub struct Protocol {
 }
 
 impl Protocol {
-    /// The registered word.
+    /// Returns the registered protocol keyword, such as `ESMTPSA`.
     pub fn as_str(self) -> &'static str {
         match (self.extended, self.utf8, self.tls, self.authenticated) {
             (false, ..) => "SMTP",
@@ -36,26 +36,27 @@ impl Protocol {
     }
 }
 
-/// What a `Received` field says.
+/// The contents of a `Received` field.
 #[derive(Clone, Debug)]
 pub struct Received<'a> {
-    /// What the client called itself; already parsed, so it holds no white space or parentheses.
+    /// The client's HELO name. Already validated, so it has no whitespace or parentheses.
     pub helo: &'a str,
-    /// Its address.
+    /// The client's IP address.
     pub client: IpAddr,
-    /// Name of that address, if it was looked up and confirmed.
+    /// The client's reverse DNS name, if it was looked up and confirmed.
     pub client_name: Option<&'a str>,
-    /// Our name.
+    /// This server's host name.
     pub by: &'a str,
-    /// How it came.
+    /// The protocol over which the message arrived.
     pub protocol: Protocol,
-    /// TLS version and cipher suite, for people: `TLSv1.3 TLS_AES_256_GCM_SHA384`.
+    /// Human-readable TLS version and cipher suite: `TLSv1.3 TLS_AES_256_GCM_SHA384`.
     pub tls: Option<&'a str>,
     /// The message's id.
     pub id: &'a str,
-    /// All recipients of the transaction. Named only if there is one: `for` must not tell one of another (RFC 5321 7.2).
+    /// All recipients of the transaction. The `for` clause is written only for a single recipient,
+    /// so that recipients are not disclosed to each other (RFC 5321 7.2).
     pub recipients: &'a [Mailbox],
-    /// When, in milliseconds since the Unix epoch.
+    /// Time of receipt, in milliseconds since the Unix epoch.
     pub unix_millis: u64,
 }
 
@@ -87,7 +88,7 @@ impl Received<'_> {
             self.id
         );
         if let [recipient] = self.recipients {
-            // RFC 6531 3.7.3: an address that is not ASCII stands here only in a message that asked for SMTPUTF8.
+            // RFC 6531 3.7.3: a non-ASCII address may appear only if the message declared SMTPUTF8.
             if recipient.is_ascii() || self.protocol.utf8 {
                 let _ = write!(text, "\r\n\tfor <{recipient}>");
             }

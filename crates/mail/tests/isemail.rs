@@ -11,7 +11,8 @@ fn element<'a>(case: &'a str, name: &str) -> &'a str {
         .map_or("", |(text, _)| text)
 }
 
-/// Entities, and control characters that XML cannot hold and the suite writes as U+2400 and above.
+/// Decodes XML entities, and control characters, which the suite writes as U+2400 and above because
+/// XML forbids them.
 fn text(xml: &str) -> String {
     let mut out = String::new();
     let mut rest = xml;
@@ -41,7 +42,7 @@ fn text(xml: &str) -> String {
         .collect()
 }
 
-/// No rule allows them, and people have them: taken all the same.
+/// Nonstandard addresses that are accepted because they occur in practice.
 const IN_USE: [&str; 3] = [".test@iana.org", "test.@iana.org", "test@iana.org."];
 
 #[test]
@@ -76,12 +77,12 @@ fn cases_of_isemail() {
     for case in suite.split("<test id=").skip(1) {
         let (category, diagnosis) = (element(case, "category"), element(case, "diagnosis"));
         let expected = match category {
-            // Longer than everybody must take, and taken: see `limits::MAILBOX_BYTES_MAX`.
+            // Accepted although longer than the required minimum; see `limits::MAILBOX_BYTES_MAX`.
             _ if diagnosis == "ISEMAIL_RFC5322_LOCAL_TOOLONG" => true,
             _ if IN_USE.contains(&element(case, "address")) => true,
             "ISEMAIL_VALID_CATEGORY" | "ISEMAIL_RFC5321" | "ISEMAIL_DNSWARN" => true,
             "ISEMAIL_ERR" | "ISEMAIL_RFC5322" => false,
-            // Comments and folding are no matter of SMTP.
+            // Comments and folding do not apply to SMTP.
             _ => continue,
         };
         let address = text(element(case, "address"));

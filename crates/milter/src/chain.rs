@@ -1,4 +1,4 @@
-//! The driver: sockets and deadlines for each milter of a chain, and what their verdicts mean together.
+//! Runs a chain of milters: handles sockets and deadlines, and combines the verdicts.
 
 use std::io::ErrorKind;
 
@@ -15,13 +15,13 @@ use crate::types::{
     Address, ChainResult, Error, Milter, MilterRun, OnFailure, SessionInfo, Verdict,
 };
 
-/// Octets that one read takes: all changes to a header of common size.
+/// Read buffer size in bytes, enough for all changes to a typical header.
 const READ_BYTES: usize = 16 * 1024;
 
-/// Plays a session to each milter in turn; each sees the changes of those before it. A refusal or a discard ends the chain, a hold does
-/// not. It takes [`CHAIN_TIME_MAX`] at most.
-///
-/// `content` has CRLF line ends, and lacks our own `Received` field, which filters do not expect. A new body may have `bytes_max` octets.
+/// Replays the SMTP session to each milter in turn; each sees the changes of the earlier ones. A
+/// rejection or discard ends the chain, but a hold does not. Takes at most [`CHAIN_TIME_MAX`].
+/// \n`content` must use CRLF and omit this relay's `Received` field, which filters do not expect.
+/// `bytes_max` limits the size of a replacement body.
 pub async fn filter(
     chain: &[Milter],
     session: &SessionInfo<'_>,
@@ -64,7 +64,7 @@ impl ChainResult {
             return Ok(decision.verdict);
         }
         let message = self.message.apply(&decision.changes)?;
-        // Repaired line ends make a body longer than it was sent.
+        // Normalizing line endings can make the body longer than the milter sent it.
         let body_bytes = message.body().len();
         if body_bytes as u64 > bytes_max && body_bytes > self.message.body().len() {
             return Err(Error::TooLarge("a body", bytes_max));
@@ -74,7 +74,7 @@ impl ChainResult {
     }
 }
 
-/// What one milter's result means for the message.
+/// Maps one milter's result to a verdict, applying its failure policy.
 fn effective_verdict(milter: &Milter, result: &Result<Verdict, Error>) -> Verdict {
     let name = &milter.name;
     match (result, milter.on_failure) {
@@ -89,12 +89,12 @@ fn effective_verdict(milter: &Milter, result: &Result<Verdict, Error>) -> Verdic
     }
 }
 
-/// The time that one milter has.
+/// The deadline of one milter.
 struct Deadline<'a> {
     milter: &'a Milter,
     began: Instant,
     due: Instant,
-    /// Of the whole chain.
+    /// The deadline of the whole chain.
     end: Instant,
 }
 
@@ -118,7 +118,8 @@ impl Deadline<'_> {
 
     async fn within<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         let late = || Error::TimedOut(self.began.elapsed());
-        // A timeout lets work pass that is ready at once, as reading from a milter that never stops is.
+        // `timeout_at` never interrupts work that is immediately ready, such as reading from a
+        // milter that sends without pause.
         if Instant::now() >= self.due {
             return Err(late());
         }
@@ -137,7 +138,7 @@ async fn run_milter(
             let socket = deadline.within(TcpStream::connect(address.as_str())).await;
             let socket = socket.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
             let socket = socket.map_err(unreached)?;
-            // Each write is whole. A failure costs speed and nothing else.
+            // Writes are already batched. Ignore a failure, which only costs speed.
             let _ = socket.set_nodelay(true);
             drive_conversation(socket, conversation, deadline).await
         }
@@ -170,7 +171,7 @@ async fn drive_conversation(
             }
             Next::Progress => deadline.restart(),
             Next::Done(decision) => {
-                // The verdict stands whether or not the milter hears this.
+                // The verdict stands even if sending QUIT fails.
                 let _ = deadline.within(socket.write_all(Conversation::QUIT)).await;
                 return Ok(decision);
             }

@@ -1,4 +1,5 @@
-//! One message told to one milter, as a state machine over bytes. What is sent at each step is in `steps`.
+//! A sans-IO state machine that passes one message to one milter. The packets for each step are in
+//! `steps`.
 
 use bytes::{Bytes, BytesMut};
 use mail::Reply;
@@ -13,11 +14,12 @@ mod steps;
 
 use steps::Step;
 
-/// The versions of the protocol that are spoken.
+/// The range of supported protocol versions.
 const VERSION_MIN: u32 = 2;
 const VERSION_MAX: u32 = 6;
 
-/// A conversation with a milter. Call [`Conversation::drain`] until it gives [`Next::Done`] or an error.
+/// A conversation with a milter. Call [`Conversation::drain`] until it gives [`Next::Done`] or an
+/// error.
 #[derive(Debug)]
 pub struct Conversation<'a> {
     session: &'a SessionInfo<'a>,
@@ -28,35 +30,35 @@ pub struct Conversation<'a> {
     awaits_reply: bool,
     version: u32,
     options: u32,
-    /// The milter's own lists of macros, by the number of their stage.
+    /// The macro lists that the milter requested, by stage number.
     macros: Vec<(u32, Bytes)>,
     input: BytesMut,
     changes: Vec<Change>,
-    /// Octets of the packets that brought them.
+    /// Total bytes of the header change packets received.
     changes_bytes: usize,
     body: Option<Vec<u8>>,
     quarantine: Option<String>,
 }
 
-/// What the driver is to do.
+/// The next action for the driver.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Next {
-    /// Put this on the wire.
+    /// Write these bytes to the milter.
     Write(Vec<u8>),
     /// Wait for input, and give it to [`Conversation::feed`].
     Read,
-    /// The milter is still at work, and asks for more time.
+    /// The milter reported progress, which restarts its timeout.
     Progress,
     /// Write [`Conversation::QUIT`] and close.
     Done(Decision),
 }
 
-/// What a milter wants.
+/// A milter's verdict and its changes to the message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Decision {
-    /// Its verdict.
+    /// The milter's verdict.
     pub verdict: Verdict,
-    /// For [`Message::apply`]; none if the message is refused or discarded.
+    /// Changes for [`Message::apply`]. Empty if the message is rejected or discarded.
     pub changes: Vec<Change>,
 }
 
@@ -64,7 +66,7 @@ impl<'a> Conversation<'a> {
     /// The packet that ends a conversation.
     pub const QUIT: &'static [u8] = b"\0\0\0\x01Q";
 
-    /// A new body may have `body_bytes_max` octets.
+    /// Starts a conversation. `body_bytes_max` limits the size of a replacement body.
     pub fn new(session: &'a SessionInfo<'a>, message: &'a Message, body_bytes_max: u64) -> Self {
         Conversation {
             session,
@@ -83,12 +85,12 @@ impl<'a> Conversation<'a> {
         }
     }
 
-    /// What arrived.
+    /// Feeds bytes received from the milter.
     pub fn feed(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
     }
 
-    /// What it means that the milter closed the connection at this point.
+    /// Returns the error to report if the milter closes the connection now.
     pub fn closed_error(&self) -> Error {
         match self.step {
             Step::Negotiate => Error::NotNegotiated,
@@ -96,10 +98,10 @@ impl<'a> Conversation<'a> {
         }
     }
 
-    /// What is to be done next.
+    /// Returns the next action for the driver.
     ///
     /// # Errors
-    /// The milter broke the protocol or a limit; the conversation is over.
+    /// Fails if the milter violates the protocol or a limit, which ends the conversation.
     pub fn drain(&mut self) -> Result<Next, Error> {
         while self.awaits_reply {
             let Some((response, size)) = packet::take(&mut self.input, self.body_bytes_max)? else {
@@ -109,7 +111,7 @@ impl<'a> Conversation<'a> {
                 return Ok(next);
             }
         }
-        // Steps that get no reply leave together.
+        // Batch the steps that need no reply into one write.
         let mut out = Vec::new();
         while !self.awaits_reply && out.len() < BODY_PACKET_BYTES_MAX {
             if self.is_field_too_large() {
@@ -209,7 +211,8 @@ impl<'a> Conversation<'a> {
         }
     }
 
-    /// The one reply that is left refuses all recipients (RFC 5321 section 4.2.5), so the sender is told for whose sake.
+    /// Builds a rejection. The single remaining reply applies to all recipients (RFC 5321 section
+    /// 4.2.5), so it names the recipient that caused it.
     fn rejection(&self, reply: Reply) -> Verdict {
         let recipients = &self.session.envelope.recipients;
         Verdict::Refuse(match self.step {

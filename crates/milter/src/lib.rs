@@ -1,13 +1,18 @@
-//! A client of the milter protocol, versions 2 to 6, which mail filters such as rspamd, ClamAV's milter and OpenDKIM speak.
+//! A client for the milter protocol, versions 2 to 6, used by mail filters such as rspamd,
+//! clamav-milter and OpenDKIM.
 //!
-//! [`filter`] is called once, at the end of content. It plays the whole SMTP session to each milter of a chain, over a connection of its
-//! own, and gives the verdict and the changed message. [`Conversation`] is the protocol without sockets or clocks.
+//! [`filter`] is called once, at the end of content. It replays the SMTP session to each milter in
+//! a chain over a separate connection, and returns the verdict and the modified message.
+//! [`Conversation`] implements the protocol without I/O.
 //!
-//! SMTP has one reply at the end of content, so a milter that refuses one recipient refuses the message for all of them. Milters may
-//! change header and body, but not the envelope, whose recipients were admitted and answered before.
+//! SMTP has only one reply at the end of content, so rejecting one recipient rejects the message
+//! for all. Milters may change the header and body, but not the envelope, whose recipients were
+//! already accepted.
 //!
-//! **Invariant:** a milter's changes apply all together or not at all. **Invariant:** nothing that a milter sends puts a bare CR or LF into
-//! a message or a reply, or ends the header.
+//! **Invariant:** a milter's changes apply atomically.
+//!
+//! **Invariant:** a milter cannot put a bare CR or LF into a message or reply, or end the header
+//! early.
 
 mod chain;
 mod conversation;

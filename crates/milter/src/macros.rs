@@ -1,11 +1,11 @@
-//! Macros: named values that go before a step, under the names that Sendmail gave them.
+//! Milter macros: named values sent before a step, using Sendmail's names.
 
 use mail::Mailbox;
 
 use crate::packet;
 use crate::types::SessionInfo;
 
-/// The steps that have macros, with the numbers by which a milter asks for its own.
+/// The steps that have macros, numbered as in a milter's macro requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Stage {
     Connect = 0,
@@ -18,7 +18,7 @@ pub(crate) enum Stage {
 }
 
 impl Stage {
-    /// What a milter gets that asks for nothing.
+    /// Returns the macros sent to a milter that requests none.
     pub fn default_macros(self) -> &'static str {
         match self {
             Stage::Connect => {
@@ -32,7 +32,8 @@ impl Stage {
     }
 }
 
-/// Writes those of `names` that have a value, each once, for the command with this letter.
+/// Writes a macro packet for the command `letter`, with each of `names` that has a value, without
+/// duplicates.
 pub(crate) fn write(
     out: &mut Vec<u8>,
     letter: u8,

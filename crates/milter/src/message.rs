@@ -11,54 +11,56 @@ mod fields;
 
 use fields::EditableHeader;
 
-/// Content with CRLF line ends.
+/// A message split into header and body, with CRLF line endings.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Message {
     header: Bytes,
     body: Bytes,
 }
 
-/// One change to a message. A value is all that follows the colon, with its leading space. Names are compared without regard to case.
+/// One change to a message. A value is all that follows the colon, with its leading space. Names
+/// are compared without regard to case.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// A field after all others.
+    /// Appends a header field.
     Add {
-        /// Its name.
+        /// The field name.
         name: Bytes,
-        /// Its value.
+        /// The field value.
         value: Bytes,
     },
-    /// A field among the others.
+    /// Inserts a header field.
     Insert {
-        /// How many fields stand before it, at most.
+        /// The number of fields that precede the new one, capped at the end of the header.
         index: u32,
-        /// Its name.
+        /// The field name.
         name: Bytes,
-        /// Its value.
+        /// The field value.
         value: Bytes,
     },
-    /// A field in the place of another, or after all others if there is no such one.
+    /// Replaces a header field, or appends it if there is no match.
     Replace {
-        /// Which one of that name, from 1. As in Postfix, those that were deleted do not count.
+        /// The 1-based index among fields of this name. As in Postfix, deleted fields do not count.
         occurrence: u32,
-        /// Its name.
+        /// The field name.
         name: Bytes,
-        /// Its value.
+        /// The new value.
         value: Bytes,
     },
-    /// A field goes, if there is such a one.
+    /// Deletes a header field, if it exists.
     Delete {
-        /// Which one of that name, as for [`Change::Replace`].
+        /// The 1-based index among fields of this name, as for [`Change::Replace`].
         occurrence: u32,
-        /// Its name.
+        /// The field name.
         name: Bytes,
     },
-    /// Another body.
+    /// Replaces the body.
     Body(Bytes),
 }
 
 impl Message {
-    /// The header ends with an empty line, or before a line that is no field (RFC 5322 section 2.1).
+    /// Splits `content` after the blank line, or before the first non-field line (RFC 5322 section
+    /// 2.1).
     pub fn new(mut content: Bytes) -> Message {
         let mut end = 0;
         while let Some(length) = field_length(&content[end..]) {
@@ -73,32 +75,33 @@ impl Message {
         }
     }
 
-    /// The fields, and the empty line behind them if there is one.
+    /// Returns the header fields, with the blank line if there is one.
     pub fn header(&self) -> &Bytes {
         &self.header
     }
 
-    /// All that follows the header.
+    /// Returns everything after the header.
     pub fn body(&self) -> &Bytes {
         &self.body
     }
 
-    /// Octets of both.
+    /// Returns the total size in bytes.
     pub fn size(&self) -> u64 {
         (self.header.len() + self.body.len()) as u64
     }
 
-    /// The whole field that begins at this octet of the header.
+    /// Returns the field that starts at byte offset `at` of the header.
     pub(crate) fn field_at(&self, at: usize) -> Option<Bytes> {
         let length = field_length(&self.header[at..])?;
         Some(self.header.slice(at..at + length))
     }
 
-    /// The message after these changes, in their order. Other fields stay octet for octet. Line ends in what is new become CRLF, and each
-    /// further line of a value continues its field.
+    /// Returns the message with `changes` applied in order. Other fields stay byte for byte. New
+    /// content gets CRLF line endings, and multi-line values are folded.
     ///
     /// # Errors
-    /// A name is not valid, or the header grows by more than [`HEADER_GROWTH_BYTES_MAX`].
+    /// Fails if a field name is invalid, or the header grows by more than
+    /// [`HEADER_GROWTH_BYTES_MAX`].
     pub fn apply(&self, changes: &[Change]) -> Result<Message, Error> {
         if changes.is_empty() {
             return Ok(self.clone());
@@ -129,7 +132,8 @@ impl Message {
     }
 }
 
-/// Octets of the field with which `text` begins, with the lines that continue it (RFC 5322 section 2.2.3).
+/// Returns the length in bytes of the field at the start of `text`, including continuation lines
+/// (RFC 5322 section 2.2.3).
 fn field_length(text: &[u8]) -> Option<usize> {
     let mut end = memchr(b'\n', text)? + 1;
     field_name(&text[..end])?;
@@ -149,7 +153,8 @@ fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Writes a line and its CRLF. A carriage return within it becomes a space (RFC 5321 section 2.3.8).
+/// Writes a line and its CRLF. A carriage return within it becomes a space (RFC 5321 section
+/// 2.3.8).
 fn write_line(line: &[u8], out: &mut Vec<u8>) {
     out.extend(line.iter().map(|b| if *b == b'\r' { b' ' } else { *b }));
     out.extend_from_slice(b"\r\n");

@@ -1,4 +1,5 @@
-//! Packets: a length of four octets, a letter, and data. Numbers are big-endian, and a NUL ends each string.
+//! The milter wire format: a four-byte length, a command letter and data. Numbers are big-endian,
+//! and strings are NUL-terminated.
 
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr;
@@ -7,18 +8,18 @@ use crate::limits::PACKET_BYTES_MAX;
 use crate::message::Change;
 use crate::types::Error;
 
-/// What a milter may do to a message.
+/// Action flags: the changes that a milter may make.
 pub(crate) mod action {
     const ADD_HEADERS: u32 = 0x01;
     const CHANGE_BODY: u32 = 0x02;
     const CHANGE_HEADERS: u32 = 0x10;
     const QUARANTINE: u32 = 0x20;
     const SET_MACROS: u32 = 0x100;
-    /// All that leaves the envelope as it is.
+    /// All actions that do not change the envelope.
     pub const OFFERED: u32 = ADD_HEADERS | CHANGE_BODY | CHANGE_HEADERS | QUARANTINE | SET_MACROS;
 }
 
-/// How a milter wants the conversation.
+/// Protocol flags, with which a milter opts out of steps and replies.
 pub(crate) mod option {
     pub const NO_CONNECT: u32 = 0x01;
     pub const NO_HELO: u32 = 0x02;
@@ -36,17 +37,17 @@ pub(crate) mod option {
     pub const NO_REPLY_TO_DATA: u32 = 0x1_0000;
     pub const NO_REPLY_TO_END_OF_HEADER: u32 = 0x4_0000;
     pub const NO_REPLY_TO_BODY: u32 = 0x8_0000;
-    /// Values of header fields begin right after the colon, both ways.
+    /// Header values keep the space after the colon, in both directions.
     pub const LEADING_SPACE: u32 = 0x10_0000;
-    /// All of version 6. Beside those above: the reply "skip", and options about unknown commands and refused recipients, of which a
-    /// milter hears nothing here.
+    /// All version 6 flags. Besides those above, they cover the "skip" reply, and unknown commands
+    /// and rejected recipients, which are never sent here.
     pub const OFFERED: u32 = 0x1f_ffff;
 }
 
-/// Octets of the length before each packet.
+/// Size of the length prefix in bytes.
 const LENGTH_BYTES: usize = 4;
 
-/// Writes one packet, whose data `fill` gives.
+/// Writes one packet. `fill` appends its data.
 pub(crate) fn write(out: &mut Vec<u8>, letter: u8, fill: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; LENGTH_BYTES]);
@@ -56,41 +57,43 @@ pub(crate) fn write(out: &mut Vec<u8>, letter: u8, fill: impl FnOnce(&mut Vec<u8
     out[start..start + LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
 }
 
-/// Writes a string. A NUL within it would hide the rest from the milter, and becomes a space.
+/// Writes a NUL-terminated string. Embedded NULs become spaces, so that they cannot hide text from
+/// the milter.
 pub(crate) fn string(out: &mut Vec<u8>, text: impl AsRef<[u8]>) {
     let bytes = text.as_ref().iter();
     out.extend(bytes.map(|byte| if *byte == 0 { b' ' } else { *byte }));
     out.push(0);
 }
 
-/// What a milter sends.
+/// A packet received from a milter.
 #[derive(Debug)]
 pub(crate) enum Response {
     Negotiated {
         version: u32,
         options: u32,
-        /// Names of the macros that it wants, by the number of their stage.
+        /// The requested macro names, by stage number.
         macros: Vec<(u32, Bytes)>,
     },
     Continue,
-    /// No more steps of this kind.
+    /// Skip the remaining steps of this kind.
     Skip,
     Progress,
     Accept,
     Discard,
     Reject,
     Defer,
-    /// A refusal with this SMTP reply.
+    /// A rejection with a custom SMTP reply.
     Reply(Bytes),
     Quarantine(Bytes),
-    /// The value as it was sent: whether a space is to stand before it depends on the options.
+    /// A header change, with the value as sent. The options determine whether a leading space is
+    /// added.
     Header(Change),
-    /// A part of the new body.
+    /// A chunk of the replacement body.
     Body(Bytes),
 }
 
-/// Takes the next packet off `input`, with its size in octets; `None` while it is incomplete. A packet that is too large is refused
-/// before it is read.
+/// Removes the next packet from `input` and returns it with its size in bytes, or `None` if it is
+/// incomplete. An oversized packet is rejected before it is read.
 pub(crate) fn take(
     input: &mut BytesMut,
     body_bytes_max: u64,
@@ -123,7 +126,8 @@ pub(crate) fn take(
 fn parse(letter: u8, mut data: PacketData) -> Result<Response, Error> {
     Ok(match letter {
         b'O' => {
-            // The actions that it asks for do not matter: rspamd asks for all, and uses those that it is configured to.
+            // Ignore the requested actions: rspamd requests all of them, but uses only those it is
+            // configured for.
             let (version, _actions, options) = (data.number()?, data.number()?, data.number()?);
             let mut macros = Vec::new();
             while !data.0.is_empty() {
@@ -141,7 +145,7 @@ fn parse(letter: u8, mut data: PacketData) -> Result<Response, Error> {
         b'a' => Response::Accept,
         b'd' => Response::Discard,
         b'r' => Response::Reject,
-        // Beside "try again": "shut the SMTP connection down" and "let it fail".
+        // Tempfail, "shut down the SMTP connection" and "fail the connection" all defer.
         b't' | b'4' | b'f' => Response::Defer,
         b'y' => Response::Reply(data.text()),
         b'q' => Response::Quarantine(data.text()),
@@ -173,7 +177,7 @@ fn parse(letter: u8, mut data: PacketData) -> Result<Response, Error> {
     })
 }
 
-/// What is left of a packet's data.
+/// A cursor over a packet's remaining data.
 struct PacketData(Bytes);
 
 impl PacketData {
@@ -189,7 +193,7 @@ impl PacketData {
         Ok(string)
     }
 
-    /// A string whose NUL may be missing: a verdict counts even so.
+    /// Reads a string whose NUL may be missing, so that the verdict still applies.
     fn text(mut self) -> Bytes {
         self.string().unwrap_or(self.0)
     }

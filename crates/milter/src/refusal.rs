@@ -1,11 +1,12 @@
-//! A milter's own words, made fit for an SMTP reply and for a log.
+//! Sanitizes text from a milter for SMTP replies and logs.
 
 use mail::{EnhancedCode, Reply, ReplyLine};
 
 use crate::limits::{REASON_BYTES_MAX, REPLY_LINES_MAX};
 use crate::types::Error;
 
-/// The reply that a milter wrote, with an enhanced code of its class (RFC 2034 section 4). A refusal counts even if its form is wrong.
+/// Parses a milter's custom reply, ensuring an enhanced code of the same class (RFC 2034 section
+/// 4). A malformed rejection still rejects.
 pub(crate) fn reply(raw: &[u8]) -> Result<Reply, Error> {
     let default_reply = match raw.first() {
         Some(b'4') => Reply::filter_deferred(),
@@ -21,7 +22,7 @@ pub(crate) fn reply(raw: &[u8]) -> Result<Reply, Error> {
     let mut enhanced = None;
     let mut texts = Vec::new();
     for line in lines {
-        // Sendmail takes the text for a format, so filters double each percent sign.
+        // Sendmail treats the text as a format string, so filters double each percent sign.
         let text = printable(line.text).replace("%%", "%");
         let (head, tail) = text.split_once(' ').unwrap_or((&text, ""));
         let own = EnhancedCode::parse(head);
@@ -35,12 +36,12 @@ pub(crate) fn reply(raw: &[u8]) -> Result<Reply, Error> {
     Ok(Reply::new(code, enhanced.or(default_reply.enhanced), text))
 }
 
-/// The reason for a quarantine.
+/// Truncates and sanitizes a quarantine reason.
 pub(crate) fn reason(raw: &[u8]) -> String {
     printable(&raw[..raw.len().min(REASON_BYTES_MAX)])
 }
 
-/// The text of a reply is printable ASCII (RFC 5321 section 4.2).
+/// Converts text to printable ASCII, as replies require (RFC 5321 section 4.2).
 pub(crate) fn printable(raw: &[u8]) -> String {
     let shown = |byte: &u8| match *byte {
         byte if byte.is_ascii_control() => ' ',

@@ -1,4 +1,4 @@
-//! What a chain of milters is told, and what it gives.
+//! Input and output types of a milter chain.
 
 use std::fmt;
 use std::io;
@@ -20,7 +20,7 @@ pub enum Address {
 }
 
 impl Address {
-    /// `unix:/path`, or else `host:port`.
+    /// Parses `unix:/path` or `host:port`.
     pub fn new(text: &str) -> Address {
         match text.strip_prefix("unix:") {
             Some(path) => Address::Unix(path.into()),
@@ -38,95 +38,95 @@ impl fmt::Display for Address {
     }
 }
 
-/// What becomes of a message when its milter fails.
+/// How to handle a message when a milter fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum OnFailure {
     /// The client is told to try again later.
     #[default]
     Defer,
-    /// It goes on without this milter.
+    /// Continue without this milter.
     Accept,
-    /// It is refused for good.
+    /// Reject the message permanently.
     Reject,
-    /// It goes on without this milter, and is held in the queue.
+    /// Continue without this milter, and put the message on hold in the queue.
     Hold,
 }
 
 /// One milter of a chain.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Milter {
-    /// For people.
+    /// A human-readable name.
     pub name: String,
-    /// Where it listens.
+    /// The milter's address.
     pub address: Address,
-    /// What happens when it gives no verdict.
+    /// What to do if the milter gives no verdict.
     pub on_failure: OnFailure,
-    /// For the whole conversation, connecting included. Each report of progress starts it again.
+    /// Timeout for the whole conversation, including connecting. Each progress packet restarts it.
     pub timeout: Duration,
 }
 
-/// The SMTP session that brought a message.
+/// Details of the SMTP session in which a message arrived.
 #[derive(Clone, Copy, Debug)]
 pub struct SessionInfo<'a> {
-    /// Our own name.
+    /// This server's host name.
     pub hostname: &'a str,
-    /// The name of the listener that the client came to.
+    /// The name of the listener that the client connected to.
     pub listener: &'a str,
     /// The id of the message.
     pub queue_id: &'a str,
     /// The client's address; port 0 if that is not known.
     pub client: SocketAddr,
-    /// Its reverse name, if that is known and leads back to the address.
+    /// The client's forward-confirmed reverse DNS name, if known.
     pub client_name: Option<&'a str>,
-    /// What it called itself.
+    /// The client's HELO name.
     pub helo: &'a str,
-    /// Version and cipher of TLS.
+    /// The TLS version and cipher.
     pub tls: Option<(&'a str, &'a str)>,
-    /// User name and mechanism of its login; the latter may be empty.
+    /// The authenticated user name and SASL mechanism. The mechanism may be empty.
     pub login: Option<(&'a str, &'a str)>,
-    /// Who sends to whom.
+    /// The sender and recipients.
     pub envelope: &'a Envelope,
 }
 
-/// What is to become of a message.
+/// The action to take for a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// Queue it.
+    /// Queue the message.
     Accept,
-    /// Queue it on hold; the reason is one printable line.
+    /// Queue the message on hold. The reason is one printable line.
     Hold(String),
-    /// Give the client this reply, which is 4yz or 5yz.
+    /// Reject the message with this 4xx or 5xx reply.
     Refuse(Reply),
-    /// Tell the client that it is taken, and queue nothing.
+    /// Report success to the client, but drop the message.
     Discard,
 }
 
-/// What a chain made of a message.
+/// The result of running a milter chain.
 #[derive(Debug)]
 pub struct ChainResult {
-    /// Of the whole chain.
+    /// The combined verdict.
     pub verdict: Verdict,
-    /// With the changes of each milter that let it pass.
+    /// The message, with the changes of every milter that passed it.
     pub message: Message,
-    /// It differs from what was given.
+    /// Whether any milter changed the message.
     pub changed: bool,
-    /// One for each milter that was asked.
+    /// One entry per milter that ran.
     pub runs: Vec<MilterRun>,
 }
 
-/// What one milter said.
+/// The result of running one milter.
 #[derive(Debug)]
 pub struct MilterRun {
     /// The milter's name.
     pub name: String,
-    /// How long it took.
+    /// How long the milter took.
     pub elapsed: Duration,
-    /// Its own verdict, or why there is none.
+    /// The milter's verdict, or why it failed.
     pub result: Result<Verdict, Error>,
 }
 
 impl MilterRun {
-    /// The result as the label of a metric.
+    /// Returns the result as a metric label.
     pub fn metric_label(&self) -> &'static str {
         match &self.result {
             Ok(Verdict::Accept) => "accept",
@@ -142,36 +142,37 @@ impl MilterRun {
 /// Why a milter gave no verdict.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// No connection came about.
+    /// Connecting failed.
     #[error("cannot connect to {0}: {1}; check that the milter runs and listens there")]
     Connect(Address, io::Error),
     /// The connection broke.
     #[error("the connection broke: {0}; see the milter's log")]
     Broken(io::Error),
-    /// The milter left.
+    /// The milter closed the connection before its verdict.
     #[error("the milter closed the connection before its verdict; see its log")]
     Closed,
-    /// The milter left instead of negotiating, as libmilter does when a filter needs an action that is not offered.
+    /// The milter closed the connection during negotiation, as libmilter does when a filter needs
+    /// an action that is not offered.
     #[error(
         "the milter closed the connection during negotiation; see its log, and switch off its options that change sender or recipients"
     )]
     NotNegotiated,
-    /// Its time is over.
+    /// The milter timed out.
     #[error("no verdict after {0:.1?}; check the milter's load, or raise its timeout")]
     TimedOut(Duration),
-    /// It speaks a version that this client does not.
+    /// The milter uses an unsupported protocol version.
     #[error("the milter speaks version {0} of the protocol; use one that speaks version 2 to 6")]
     Version(u32),
-    /// It sent what the protocol does not allow there.
+    /// The milter violated the protocol.
     #[error("the milter sent {0}; check that the address is that of a milter")]
     Protocol(&'static str),
-    /// It sent more than a limit allows.
+    /// The milter exceeded a size limit.
     #[error("the milter sent {0} of more than {1} octets; check its configuration")]
     TooLarge(&'static str, u64),
-    /// It tried to change the envelope.
+    /// The milter tried to change the envelope.
     #[error("the milter tried to {0}, which is not offered; switch that off in its configuration")]
     NotOffered(&'static str),
-    /// It tried to write a field that cannot be one.
+    /// The milter sent an invalid header field name.
     #[error("the milter sent the invalid header field name \"{0}\"; correct its configuration")]
     FieldName(String),
 }

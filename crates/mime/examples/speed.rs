@@ -1,4 +1,4 @@
-//! What a message costs here: `cargo run --release -p mime --example speed`. Megabytes a second, on one core.
+//! Benchmarks MIME conversion in MB/s on one core: `cargo run --release -p mime --example speed`.
 #![allow(clippy::disallowed_methods, reason = "it measures time")]
 
 use std::hint::black_box;
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use mime::{Analyzer, ContentScan, NextHopSupport, Rewriter};
 
-/// How long each figure is measured.
+/// Duration of each measurement.
 const TIME: Duration = Duration::from_secs(1);
 
 fn main() {

@@ -1,24 +1,25 @@
-//! Bodies in seven bits, piece by piece (RFC 2045 section 6.7 and 6.8). None of these ends its last line: what follows a body does.
+//! Streaming 7-bit body encoders (RFC 2045 sections 6.7 and 6.8). None terminates its last line;
+//! whatever follows the body does.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// Columns of an encoded line.
+/// Maximum width of an encoded line.
 const COLUMNS: usize = 76;
-/// Octets that fill a line of base64.
+/// Input bytes per line of base64.
 const BASE64_LINE_BYTES: usize = COLUMNS / 4 * 3;
 pub(crate) const HEXADECIMAL: &[u8; 16] = b"0123456789ABCDEF";
 
-/// `=XX`.
+/// Writes a byte as `=XX`.
 pub(crate) fn escape(byte: u8, out: &mut Vec<u8>) {
     let digit = |value: u8| HEXADECIMAL[usize::from(value & 15)];
     out.extend_from_slice(&[b'=', digit(byte >> 4), digit(byte)]);
 }
 
-/// How a body is written.
+/// A streaming encoder for a body.
 #[derive(Debug)]
 pub(crate) enum Encoder {
-    /// Quoted-printable. What waits is a space, a tab or a carriage return: what follows it says how it is written.
+    /// Quoted-printable. `pending` is a space, tab or CR whose encoding depends on the next byte.
     QuotedPrintable {
         column: usize,
         pending: Option<u8>,
@@ -27,16 +28,17 @@ pub(crate) enum Encoder {
         line: Vec<u8>,
         any: bool,
     },
-    /// A body that calls itself quoted-printable and is not: only what is wrong in it is changed.
+    /// Repairs a body that is declared as quoted-printable, changing only the invalid parts.
     RepairedQuotedPrintable {
         column: usize,
         since_equals: usize,
     },
-    /// The same of base64, whose readers pass over everything that is no sign of it.
+    /// Repairs a body that is declared as base64. Decoders ignore characters outside the alphabet.
     RepairedBase64 {
         column: usize,
     },
-    /// What stands beside parts, which has no encoding, and which hardly any program shows.
+    /// Replaces NUL and 8-bit bytes with `?`. For preambles and epilogues, which have no encoding
+    /// and are rarely displayed.
     Masked {
         column: usize,
     },
@@ -114,7 +116,8 @@ impl Encoder {
                 for byte in text.iter().filter(|byte| (1..128).contains(*byte)) {
                     let ends = matches!(byte, b'\r' | b'\n');
                     if *byte == b'-' && matches!(*column, 0 | COLUMNS) {
-                        // It is no sign of base64, and at the beginning of a line perhaps a boundary.
+                        // A hyphen is not base64, and could start a boundary at the beginning of a
+                        // line.
                         continue;
                     }
                     if *column == COLUMNS && !ends {
@@ -139,7 +142,7 @@ impl Encoder {
         }
     }
 
-    /// The body ends here.
+    /// Flushes pending output at the end of the body.
     pub(crate) fn finish(self, out: &mut Vec<u8>) {
         match self {
             Encoder::QuotedPrintable {
@@ -159,14 +162,15 @@ fn base64_line(line: &mut Vec<u8>, any: &mut bool, out: &mut Vec<u8>) {
         out.extend_from_slice(b"\r\n");
     }
     let mut chars = [0; COLUMNS];
-    // A line of so many octets fills the buffer and no more.
+    // Cannot fail: the buffer fits exactly one full line.
     if let Ok(count) = STANDARD.encode_slice(&line, &mut chars) {
         out.extend_from_slice(&chars[..count]);
     }
     line.clear();
 }
 
-/// Octets at the beginning that stand for themselves and fit, up to the last that is no white space.
+/// Returns the length of the prefix that needs no escaping and fits in `room`, excluding trailing
+/// whitespace.
 fn plain_run(text: &[u8], room: usize) -> usize {
     let near = &text[..text.len().min(room)];
     let end = near
@@ -182,7 +186,7 @@ fn quoted_printable(byte: u8, column: &mut usize, pending: &mut Option<u8>, out:
             *column = 0;
             return;
         }
-        // White space at the end of a line is taken away by some hops.
+        // Some hops strip trailing whitespace.
         Some(space @ (b' ' | b'\t')) if byte != b'\r' => {
             soft_break(1, column, out);
             out.push(space);
@@ -192,7 +196,7 @@ fn quoted_printable(byte: u8, column: &mut usize, pending: &mut Option<u8>, out:
     }
     match byte {
         b' ' | b'\t' | b'\r' => *pending = Some(byte),
-        // A boundary may stand here, and may not begin a line.
+        // The hyphen would start the next line, where it could form a boundary.
         b'-' if *column == COLUMNS - 1 => escaped(byte, column, out),
         b'!'..=b'~' if byte != b'=' => {
             soft_break(1, column, out);
@@ -207,7 +211,8 @@ fn escaped(byte: u8, column: &mut usize, out: &mut Vec<u8>) {
     escape(byte, out);
 }
 
-/// Makes room for so many signs; one column is for the `=` that ends the line.
+/// Inserts a soft line break unless `chars` more characters fit. One column is reserved for the
+/// `=`.
 fn soft_break(chars: usize, column: &mut usize, out: &mut Vec<u8>) {
     if *column + chars > COLUMNS - 1 {
         out.extend_from_slice(b"=\r\n");
@@ -216,10 +221,11 @@ fn soft_break(chars: usize, column: &mut usize, out: &mut Vec<u8>) {
     *column += chars;
 }
 
-/// `since_equals`: signs since the last `=`, behind which two belong to it.
+/// Repairs one byte of quoted-printable. `since_equals` counts characters since the last `=`, so
+/// that escapes are not split.
 fn repair_byte(byte: u8, column: &mut usize, since_equals: &mut usize, out: &mut Vec<u8>) {
     let ends = matches!(byte, b'\r' | b'\n');
-    // Lines that are longer than they should be, and not too long for anybody, stay whole.
+    // Break only near the SMTP line limit; lines that merely exceed 76 columns stay intact.
     let breaks = *column >= crate::LINE_BYTES_MAX - 10 && *since_equals > 2 && !ends;
     if breaks {
         out.extend_from_slice(b"=\r\n");
@@ -251,7 +257,7 @@ mod tests {
         String::from_utf8(out).unwrap()
     }
 
-    /// By the rules as they stand in the RFC.
+    /// Reference quoted-printable decoder.
     fn decode(text: &str) -> Vec<u8> {
         let text = text.replace("=\r\n", "");
         let mut parts = text.split('=');

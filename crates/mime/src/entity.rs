@@ -1,4 +1,4 @@
-//! What the header block of a message or part says of its body.
+//! Classifies a MIME entity (a message or part) from its header block.
 
 use memchr::memmem;
 
@@ -18,17 +18,17 @@ const PROTECTED_TYPES: [&[u8]; 5] = [
     b"pgp-signature",
 ];
 
-/// What programs call US-ASCII. The second is what the C library says where nobody chose a language.
+/// Aliases of US-ASCII. The second is what the C library reports in the default locale.
 const ASCII: [&str; 5] = ["us-ascii", "ansi_x3.4-1968", "ascii", "iso646-us", "646"];
 
-/// Where a header block stands.
+/// The context in which a header block appears.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HeaderContext {
-    /// It is that of a message.
+    /// The header of a message.
     Message,
-    /// It is that of a part.
+    /// The header of a body part.
     Part,
-    /// It is that of a part that is a message unless it says otherwise (RFC 2046 section 5.1.5).
+    /// The header of a digest part, whose default type is a message (RFC 2046 section 5.1.5).
     Digest,
     /// The block belongs to a signed or encrypted part (RFC 1847).
     Sealed,
@@ -36,10 +36,10 @@ pub(crate) enum HeaderContext {
     Flat,
 }
 
-/// What a body is.
+/// The type of an entity's body.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum BodyKind {
-    /// Parts between lines with this boundary.
+    /// A multipart with a usable boundary.
     Multipart {
         boundary: Vec<u8>,
         is_digest: bool,
@@ -48,7 +48,7 @@ pub(crate) enum BodyKind {
     },
     /// A multipart without a boundary, in which no reader finds parts.
     NoParts,
-    /// Some readers may find a structure in it that we cannot follow.
+    /// A structure that some mail clients may parse, but this crate cannot.
     Opaque,
     /// The body is signed or encrypted, but the header is not.
     SealedBody,
@@ -56,29 +56,30 @@ pub(crate) enum BodyKind {
     Message,
     /// Text.
     Text(Charset),
-    /// Fields of a report, which programs read without decoding them: they stay as legible as can be.
+    /// Machine-readable report fields. Programs read them without decoding, so they must stay as
+    /// legible as possible.
     Fields,
     /// Anything else.
     Other,
-    /// It passes octet for octet, and so does its header block.
+    /// Signed or encrypted. Header and body are both copied byte for byte.
     Sealed,
 }
 
-/// What a text says of its character set.
+/// Whether a text part declares its charset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Charset {
-    /// Its name, which counts.
+    /// The header declares a charset.
     Declared,
-    /// Nothing, or US-ASCII. Of plain text nothing else is known.
+    /// No charset or US-ASCII is declared, and the body cannot declare one.
     Missing,
-    /// Nothing, but the text itself may: HTML and XML do.
+    /// The header declares none, but the body may, as in HTML and XML.
     MaybeInBody,
 }
 
 /// How a body is encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Encoding {
-    /// Not at all (7bit, 8bit, binary), or in words that nobody knows, which readers take for that.
+    /// No encoding (7bit, 8bit, binary), or an unknown one, which mail clients treat the same way.
     None,
     QuotedPrintable,
     Base64,
@@ -100,7 +101,7 @@ impl Entity {
         self.kind == BodyKind::Sealed || self.kind == BodyKind::Opaque && !forces_ascii
     }
 
-    /// `None`: two readers could understand it in two ways, or it has too many parameters.
+    /// Classifies a header block. Returns `None` if it is ambiguous or has too many parameters.
     pub(crate) fn read(block: &[u8], place: HeaderContext) -> Option<Entity> {
         let is_message = matches!(place, HeaderContext::Message | HeaderContext::Flat);
         let of = |kind, encoding| Entity {
@@ -133,7 +134,7 @@ impl Entity {
         let encoding = one(b"Content-Transfer-Encoding")?;
         let encoding = encoding.to_ascii_lowercase();
         let mut words = encoding.split(|b| !(b.is_ascii_alphanumeric() || *b == b'-'));
-        // Some write it in quotes.
+        // Some senders quote the value.
         let encoding = match words.find(|word| !word.is_empty()).unwrap_or_default() {
             b"quoted-printable" => Encoding::QuotedPrintable,
             b"base64" => Encoding::Base64,
@@ -150,7 +151,7 @@ impl Entity {
             None => BodyKind::Text(Charset::Missing),
             Some(("multipart", subtype)) => multipart(subtype, &parameters),
             Some(("message", "rfc822" | "global" | "news")) => BodyKind::Message,
-            // A piece of a message, and one that lies elsewhere.
+            // A message fragment, or a reference to an external body.
             Some(("message", "partial" | "external-body")) => BodyKind::Opaque,
             Some(("message", _)) => BodyKind::Fields,
             Some(("application", "pkcs7-mime" | "x-pkcs7-mime")) => BodyKind::SealedBody,
@@ -167,7 +168,8 @@ impl Entity {
     }
 }
 
-/// Somebody signed the message that this header block belongs to: to change it would break that.
+/// Returns whether the header block has a DKIM or ARC signature, which changing the message would
+/// break.
 pub fn is_signed(block: &[u8]) -> bool {
     fields(block).any(|field| SIGNATURES.iter().any(|name| field.is(name)))
 }

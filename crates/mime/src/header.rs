@@ -1,4 +1,4 @@
-//! Header blocks: their fields, and what changes in them.
+//! Splits header blocks into fields and rewrites them.
 
 use memchr::{memchr, memchr_iter};
 
@@ -6,12 +6,12 @@ use crate::field;
 use crate::look::ContentScan;
 use crate::{LINE_BYTES_MAX, NextHopSupport};
 
-/// A field, as it stands.
+/// A raw header field.
 #[derive(Clone, Copy, Debug)]
 pub struct Field<'a> {
-    /// What precedes the first colon.
+    /// The text before the first colon.
     pub name: &'a [u8],
-    /// With its line ends.
+    /// The text after the colon, including line endings.
     pub value: &'a [u8],
     /// The name, the colon and the value.
     pub whole: &'a [u8],
@@ -24,16 +24,16 @@ impl Field<'_> {
     }
 }
 
-/// What a header block says of a body that is encoded.
+/// Changes to apply to a header block when its body is converted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HeaderChange {
     /// The new Content-Transfer-Encoding.
     pub(crate) encoding: Option<&'static str>,
-    /// The character set of a text that declares none.
+    /// The charset to declare for a text that has none.
     pub(crate) charset: Option<&'static str>,
-    /// A message says that it keeps to MIME.
+    /// Add `MIME-Version` if it is missing.
     pub(crate) version: bool,
-    /// Nothing of the body needs eight bits: a field that announces them says `7bit`.
+    /// The converted body is 7-bit, so an `8bit` or `binary` label becomes `7bit`.
     pub(crate) is_ascii: bool,
     /// The body becomes plain text. Its former type is kept as `X-Original-Content-Type`.
     pub(crate) as_text: bool,
@@ -41,7 +41,7 @@ pub(crate) struct HeaderChange {
     pub(crate) forces_ascii: bool,
 }
 
-/// The fields of a block; a line that is none is a field without a name.
+/// Returns the fields of a header block. A line without a colon yields a field with an empty name.
 pub fn fields(block: &[u8]) -> impl Iterator<Item = Field<'_>> {
     let mut rest = block;
     std::iter::from_fn(move || {
@@ -60,30 +60,32 @@ pub fn fields(block: &[u8]) -> impl Iterator<Item = Field<'_>> {
     })
 }
 
-/// A block or field has octets that the next hop does not take.
+/// Returns whether a header block or field has long lines or bytes that the next hop does not
+/// accept.
 pub(crate) fn needs_conversion(text: &[u8], support: NextHopSupport) -> bool {
     let mut look = ContentScan::default();
     look.push(text);
     look.long_line() || look.eight_bit() && !(support.utf8_header && is_utf8(text))
 }
 
-/// SMTPUTF8 is for UTF-8 (RFC 6532): older character sets in a header are read by chance, wherever they go.
+/// SMTPUTF8 covers only UTF-8 (RFC 6532). Legacy charsets in a header are decoded unpredictably at
+/// any next hop.
 fn is_utf8(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok()
 }
 
-/// The header block that a message begins with, without its empty line.
+/// Returns the header block of a message, without the blank line.
 pub(crate) fn block(message: &[u8]) -> &[u8] {
     let end = memchr::memmem::find(message, b"\r\n\r\n");
     &message[..end.map_or(message.len(), |end| end + 2)]
 }
 
-/// The header block that a message begins with can be sent to a next hop that takes UTF-8 in it.
+/// Returns whether the message's header block is valid UTF-8, as SMTPUTF8 requires.
 pub fn has_utf8_header(message: &[u8]) -> bool {
     is_utf8(block(message))
 }
 
-/// Writes a block without its empty line.
+/// Writes the converted header block, without the blank line.
 pub(crate) fn rewrite(
     block: &[u8],
     support: NextHopSupport,

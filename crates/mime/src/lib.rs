@@ -42,22 +42,24 @@ pub use parts::{Part, Parts};
 pub use rewrite::Rewriter;
 pub use survey::{Analyzer, ConversionPlan};
 
-/// Octets of a line without its end (RFC 5321 section 4.5.3.1.6).
+/// Maximum line length in bytes, excluding CRLF (RFC 5321 section 4.5.3.1.6).
 pub const LINE_BYTES_MAX: usize = 998;
-/// Multiparts and messages within each other: nobody writes more than a handful, and each costs a comparison for every line that
-/// begins with two hyphens.
+/// Maximum nesting of multiparts and messages. Real mail has a few levels, and each costs a
+/// comparison for every line that starts with two hyphens.
 pub const DEPTH_MAX: usize = 32;
-/// Parts, with what stands between them: the plan remembers those that change.
+/// Maximum number of parts, counting preambles and epilogues. Bounds the size of the conversion
+/// plan.
 pub const PARTS_MAX: u32 = 20_000;
-/// Octets of a boundary. RFC 2046 section 5.1.1 allows 70; some programs take more.
+/// Maximum length of a boundary in bytes. RFC 2046 section 5.1.1 allows 70, but some programs use
+/// more.
 pub const BOUNDARY_BYTES_MAX: usize = 250;
-/// Octets of the header block of a message or part, which is the only thing that is held in memory. An edge lets in half of it, and
-/// puts its own field before.
+/// Maximum bytes of a message's or part's header block, the only data held in memory. An edge
+/// accepts half of this and prepends its own field.
 pub const HEADER_BYTES_MAX: usize = 2 * mail::limits::HEADER_BYTES_MAX;
-/// Parameters of one field. A file name of 255 characters needs about 40 sections.
+/// Maximum parameters per field. A file name of 255 characters needs about 40 sections.
 pub const PARAMETERS_MAX: usize = 1000;
-/// Bytes by which all headers together may grow, for each byte of the message. Very short words
-/// and parts grow more than tenfold, but real mail is not made of these alone.
+/// Allowed total header growth, in bytes per message byte. Very short words and parts grow more
+/// than tenfold, but real mail does not consist only of those.
 const HEADER_GROWTH_FACTOR: u64 = 2;
 /// Bytes by which headers may grow in addition, so that a small message is always converted.
 const HEADER_GROWTH_BYTES: u64 = 32 * 1024;
@@ -68,10 +70,11 @@ pub fn converted_bytes_max(bytes: u64) -> u64 {
     (4 + HEADER_GROWTH_FACTOR) * bytes + HEADER_GROWTH_BYTES
 }
 
-/// What a next hop takes. Lines above 998 octets are never sent: any host may refuse or break them, and none says so beforehand.
+/// The content that a next hop accepts. Lines over 998 bytes are never sent, because any host may
+/// reject or break them without notice.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NextHopSupport {
-    /// Octets above 127 in bodies (8BITMIME).
+    /// Accepts 8-bit bytes in bodies (8BITMIME).
     pub eight_bit: bool,
     /// UTF-8 in header fields (SMTPUTF8).
     pub utf8_header: bool,

@@ -1,46 +1,47 @@
-//! The look that every message gets.
+//! A fast scan, applied to every message, that decides whether conversion may be needed.
 
 use memchr::{memchr, memrchr};
 
 use crate::LINE_BYTES_MAX;
 
-/// Octets of the longest line with its CRLF.
+/// Maximum line length in bytes, including CRLF.
 const WHOLE_LINE_BYTES_MAX: usize = LINE_BYTES_MAX + 2;
 
-/// Finds out whether a message, which comes in pieces, has anything that a next hop may not take.
+/// Incrementally scans a message for 8-bit bytes, NUL and overlong lines.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ContentScan {
     eight_bit: bool,
     long: bool,
     has_nul: bool,
-    /// Octets of the present line.
+    /// Length of the current line in bytes.
     line: usize,
 }
 
 impl ContentScan {
-    /// Takes the next piece.
+    /// Scans the next chunk.
     pub fn push(&mut self, piece: &[u8]) {
         self.eight_bit |= !piece.is_ascii();
         self.long = self.long || self.has_long_line(piece);
         self.has_nul = self.has_nul || memchr(0, piece).is_some();
     }
 
-    /// It can be sent as it is to who takes octets above 127, or does not. Nobody need take NUL (RFC 5322 section 4) or long lines.
+    /// Returns whether the content can be sent unchanged, given whether the next hop accepts 8-bit
+    /// bytes. NUL (RFC 5322 section 4) and long lines never can.
     pub fn is_acceptable(&self, eight_bit: bool) -> bool {
         !self.long && !self.has_nul && (eight_bit || !self.eight_bit)
     }
 
-    /// There are octets above 127.
+    /// Returns whether any byte is above 127.
     pub fn eight_bit(&self) -> bool {
         self.eight_bit
     }
 
-    /// There is a line above 998 octets.
+    /// Returns whether any line exceeds 998 bytes.
     pub fn long_line(&self) -> bool {
         self.long
     }
 
-    /// Jumps from one line end to the last one that is near enough.
+    /// Checks line lengths by skipping to the last line feed within the limit.
     fn has_long_line(&mut self, piece: &[u8]) -> bool {
         let mut rest = piece;
         loop {

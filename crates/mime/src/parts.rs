@@ -30,7 +30,8 @@ pub struct Parts {
 }
 
 impl Parts {
-    /// Returns `None` if the structure is ambiguous or exceeds the limits of this crate.
+    /// Parses a message into parts. Returns `None` if the structure is ambiguous or exceeds the
+    /// limits of this crate.
     pub fn parse(message: &[u8]) -> Option<Parts> {
         let (mut walk, mut collector) = (MimeParser::inspecting(), Collector::default());
         walk.push(message, &mut collector);

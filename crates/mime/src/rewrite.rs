@@ -1,4 +1,4 @@
-//! The second reading: the message as it is sent.
+//! The second pass, which writes the converted message.
 
 use std::sync::Arc;
 
@@ -8,17 +8,17 @@ use crate::header::{self, HeaderChange};
 use crate::survey::{Action, ConversionPlan};
 use crate::walk::{MimeParser, Visitor};
 
-/// Writes a message anew, by the plan that was made for it. It comes in pieces again, which may be others.
+/// Converts a message according to its plan. The chunks may differ from those of the first pass.
 #[derive(Debug)]
 pub struct Rewriter {
     walk: MimeParser,
     writer: Writer,
-    /// What was given so far ends with a line end.
+    /// Whether the output so far ends with a line ending.
     ends_with_newline: bool,
 }
 
 impl Rewriter {
-    /// For a plan that is needed.
+    /// Creates a rewriter for a plan that requires changes.
     pub fn new(plan: Arc<ConversionPlan>) -> Rewriter {
         Rewriter {
             walk: if plan.is_flat {
@@ -37,15 +37,16 @@ impl Rewriter {
         }
     }
 
-    /// Takes the next piece and gives what can be sent.
+    /// Converts the next chunk and returns the output that is ready.
     pub fn push(&mut self, piece: &[u8]) -> Vec<u8> {
-        // Most messages grow by a little; what grows more is moved once.
+        // Most messages grow only slightly; larger growth costs a reallocation.
         self.writer.out.reserve(piece.len() + piece.len() / 8);
         self.walk.push(piece, &mut self.writer);
         self.take_output()
     }
 
-    /// The message ends here. Gives the rest, with a line end behind a body that has none of its own.
+    /// Ends the message and returns the remaining output, adding a final line ending if it is
+    /// missing.
     pub fn finish(mut self) -> Vec<u8> {
         self.walk.finish(&mut self.writer);
         let mut out = self.take_output();
@@ -67,16 +68,16 @@ impl Rewriter {
 #[derive(Debug)]
 struct Writer {
     plan: Arc<ConversionPlan>,
-    /// Actions that lie behind.
+    /// Number of plan actions already applied.
     done: usize,
     events: u32,
-    /// Of the present text; `None`: it is copied.
+    /// Encoder for the current body, or `None` to copy it.
     encoder: Option<Encoder>,
     out: Vec<u8>,
 }
 
 impl Writer {
-    /// The next event begins: what the plan says of it.
+    /// Advances to the next event and returns its planned action.
     fn begin(&mut self) -> Option<Action> {
         self.events += 1;
         let next = self.plan.actions.get(self.done);

@@ -1,4 +1,4 @@
-//! The first reading: what has to change.
+//! The first pass, which determines what must be converted.
 
 use crate::encode::Encoder;
 use crate::entity::{BodyKind, Charset, Encoding, Entity, SealSearch};
@@ -7,20 +7,21 @@ use crate::look::ContentScan;
 use crate::walk::{MimeParser, Visitor};
 use crate::{HEADER_GROWTH_BYTES, HEADER_GROWTH_FACTOR, NextHopSupport};
 
-/// Octets of a text in which it may name its character set (HTML: "within the first 1024 bytes").
+/// Number of leading bytes in which a text may declare its charset (HTML: "within the first 1024
+/// bytes").
 const PROLOGUE_BYTES: usize = 1024;
 
-/// What becomes of a body.
+/// The conversion to apply to a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// It is encoded; a text may get a character set.
+    /// Encode as quoted-printable, optionally declaring a charset.
     QuotedPrintable(Option<&'static str>),
     Base64(Option<&'static str>),
-    /// It is encoded already, with faults.
+    /// Repair an existing but invalid encoding.
     Repair(Encoding),
-    /// Its structure is broken, so it becomes quoted-printable plain text in this character set.
+    /// Convert a broken structure to quoted-printable plain text in this charset.
     AsText(Option<&'static str>),
-    /// It stands beside parts, or is uuencoded.
+    /// Replace 8-bit bytes with `?`, in a preamble, an epilogue or uuencoded data.
     Mask,
 }
 
@@ -52,11 +53,11 @@ impl Action {
     }
 }
 
-/// What a message needs for next hops of one kind.
+/// The conversions that a message needs for a given level of next hop support.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConversionPlan {
     pub(crate) support: NextHopSupport,
-    /// By the number of the event that begins the body.
+    /// Actions, keyed by the number of the event that starts the body.
     pub(crate) actions: Vec<(u32, Action)>,
     is_needed: bool,
     pub(crate) is_ascii: bool,
@@ -67,25 +68,26 @@ pub struct ConversionPlan {
 }
 
 impl ConversionPlan {
-    /// Something changes. Otherwise the message is sent as it is, be it that nothing needs to change or that nothing may.
+    /// Returns whether the message changes. If not, it either needs no conversion or must not be
+    /// converted, and is sent as is.
     pub fn is_needed(&self) -> bool {
         self.is_needed
     }
 }
 
-/// Reads a message, which comes in pieces, and makes a plan.
+/// Incrementally analyzes a message and builds its conversion plan.
 #[derive(Debug)]
 pub struct Analyzer {
     walk: MimeParser,
     findings: PlanBuilder,
-    /// A second reading that ignores the parts, in case they turn out to be unclear.
+    /// A parallel analysis that ignores parts, used if the structure turns out to be ambiguous.
     flat: Option<Box<(MimeParser, PlanBuilder)>>,
     message_bytes: u64,
 }
 
 impl Analyzer {
-    /// For next hops that take so much. Keeps 8-bit bytes where the only way to remove them would
-    /// change an address or hide parts from a reader.
+    /// Creates an analyzer for next hops with the given support. Keeps 8-bit bytes if removing them
+    /// would change an address or hide parts from the reader.
     pub fn new(support: NextHopSupport) -> Analyzer {
         Analyzer {
             walk: MimeParser::default(),
@@ -95,8 +97,8 @@ impl Analyzer {
         }
     }
 
-    /// For one known next hop. If it takes only seven bits, 8-bit bytes are also removed from
-    /// addresses and from broken structures, unless they are signed or encrypted.
+    /// Creates an analyzer for one known next hop. If that hop is 7-bit only, 8-bit bytes are also
+    /// removed from addresses and broken structures, unless they are signed or encrypted.
     pub fn for_next_hop(support: NextHopSupport) -> Analyzer {
         if support.eight_bit {
             return Analyzer::new(support);
@@ -111,7 +113,7 @@ impl Analyzer {
         }
     }
 
-    /// Takes the next piece.
+    /// Analyzes the next chunk.
     pub fn push(&mut self, piece: &[u8]) {
         self.message_bytes += piece.len() as u64;
         self.walk.push(piece, &mut self.findings);
@@ -120,7 +122,7 @@ impl Analyzer {
         }
     }
 
-    /// The message ends here.
+    /// Ends the message and returns its plan.
     pub fn finish(self) -> ConversionPlan {
         if let Some(plan) = self.findings.plan(self.walk, self.message_bytes) {
             return plan;
@@ -136,7 +138,7 @@ impl Analyzer {
     }
 }
 
-/// What is read now.
+/// The type of content currently being analyzed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Body {
     Beside,
@@ -160,7 +162,7 @@ struct PlanBuilder {
     measure: BodyStats,
     actions: Vec<(u32, Action)>,
     is_needed: bool,
-    /// Octets above 127 will be in the result.
+    /// Whether the output will contain 8-bit bytes.
     eight_bit_stays: bool,
     /// Bytes that the conversion adds to the headers read so far.
     header_growth: u64,
@@ -184,7 +186,7 @@ impl PlanBuilder {
         }
     }
 
-    /// Ends the reading. `None`: the message is unclear, or beyond a limit.
+    /// Builds the plan. Returns `None` if the message is ambiguous or exceeds a limit.
     fn plan(mut self, mut walk: MimeParser, message_bytes: u64) -> Option<ConversionPlan> {
         walk.finish(&mut self);
         let growth_max = HEADER_GROWTH_FACTOR * message_bytes + HEADER_GROWTH_BYTES;
@@ -271,9 +273,9 @@ impl Visitor for PlanBuilder {
         let action = match body {
             Body::Sealed => None,
             Body::Beside | Body::Preamble if in_place => must.then_some(Action::Mask),
-            // The boundary of a signed multipart never came, so any of this may be signed.
+            // The boundary of a signed multipart never appeared, so any of this may be signed.
             Body::Beside => None,
-            // Readers that find no part show all of it, so it must not be masked.
+            // Clients that find no part display all of this text, so it must not be masked.
             Body::Preamble | Body::NoParts | Body::Opaque => (has_refused_bytes
                 && !measure.seal.found)
                 .then(|| Action::AsText(measure.charset(Charset::Missing))),
@@ -303,15 +305,15 @@ impl Visitor for PlanBuilder {
     fn delimiter(&mut self, _: &[u8], _: &[u8]) {}
 }
 
-/// What a body is made of.
+/// Statistics about a body's bytes, used to choose its encoding and charset.
 #[derive(Debug, Default)]
 struct BodyStats {
     look: ContentScan,
     bytes: u64,
-    /// Octets that quoted-printable writes as three.
+    /// Number of bytes that quoted-printable must escape.
     escaped: u64,
     is_not_utf8: bool,
-    /// The beginning of a character that goes on in the next piece.
+    /// An incomplete UTF-8 sequence that continues in the next chunk.
     partial_char: Vec<u8>,
     prologue: Vec<u8>,
     seal: SealSearch,
@@ -334,7 +336,7 @@ impl BodyStats {
         if self.partial_char.is_empty() {
             self.check(bytes);
         } else {
-            // The rest of the character is in the next three octets, or it is none.
+            // A valid sequence completes within the next three bytes.
             let (near, after) = bytes.split_at(bytes.len().min(3));
             let mut all = std::mem::take(&mut self.partial_char);
             all.extend_from_slice(near);
@@ -358,14 +360,14 @@ impl BodyStats {
         }
     }
 
-    /// Both with their line ends.
+    /// Returns whether base64 is smaller than quoted-printable, including line endings.
     fn is_shorter_in_base64(&self) -> bool {
         let quoted = self.bytes + 2 * self.escaped;
         let base64 = self.bytes.div_ceil(3) * 4;
         base64 + base64 / 76 * 2 < quoted + quoted / 75 * 3
     }
 
-    /// The one to declare.
+    /// Returns the charset to declare, or `None` if none is needed.
     fn charset(&self, declared: Charset) -> Option<&'static str> {
         let names = |word: &[u8]| {
             let mut all = self.prologue.windows(word.len());

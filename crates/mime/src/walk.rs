@@ -1,4 +1,4 @@
-//! The MIME tree of a message that comes in pieces, as a stream of events.
+//! Streaming MIME parser that emits the tree as events.
 
 use memchr::memchr;
 use memchr::memmem::Finder;
@@ -6,20 +6,24 @@ use memchr::memmem::Finder;
 use crate::entity::{BodyKind, Entity, HeaderContext};
 use crate::{DEPTH_MAX, HEADER_BYTES_MAX, LINE_BYTES_MAX, PARTS_MAX};
 
-/// Octets after which a line without an end is known to be no delimiter, and to be a field or none.
+/// Number of bytes after which an unterminated line is known not to be a delimiter, and known to be
+/// a field or not.
 const LOOK_BYTES_MAX: usize = LINE_BYTES_MAX + 2;
 
-/// Gets the events. All octets of the message come in them, in order.
+/// Receives parser events. Together the events carry every byte of the message, in order.
 pub(crate) trait Visitor {
-    /// A message or part: its fields, and the empty line behind them. `None`: there is none, and the body begins all the same.
+    /// Starts a message or part, given its header fields and blank line. `blank` is `None` if the
+    /// body starts without one.
     fn entity(&mut self, entity: &Entity, fields: &[u8], blank: Option<&[u8]>);
-    /// What stands before the first part of a multipart or behind its last one begins.
+    /// Starts a multipart's preamble or epilogue.
     fn preamble_or_epilogue(&mut self);
-    /// Octets of a body that is no tree, or of what stands beside parts.
+    /// Receives bytes of a leaf body, preamble or epilogue.
     fn text(&mut self, bytes: &[u8]);
-    /// That ends. What stands beside parts is `in_place` if it stands before the first part of its multipart or behind the last one.
+    /// Ends the current text. `in_place` is true for a preamble that is followed by a first part,
+    /// or an epilogue after the closing delimiter.
     fn end(&mut self, in_place: bool);
-    /// A line between parts, with the line end before it, which belongs to it (RFC 2046 section 5.1.1).
+    /// Receives a delimiter line and the preceding line ending, which belongs to the delimiter
+    /// (RFC 2046 section 5.1.1).
     fn delimiter(&mut self, line_end: &[u8], line: &[u8]);
 }
 
@@ -33,7 +37,8 @@ struct Level {
     sealed_parts: u32,
     /// Parts that have begun.
     parts: u32,
-    /// Its last delimiter came. What follows is beside its parts, up to a delimiter of another one.
+    /// Whether the closing delimiter was seen. The epilogue follows, up to a delimiter of an outer
+    /// multipart.
     is_closed: bool,
 }
 
@@ -43,21 +48,21 @@ enum ParserState {
     Text,
 }
 
-/// Where the reading is.
+/// The streaming MIME parser.
 #[derive(Debug)]
 pub(crate) struct MimeParser {
     levels: Vec<Level>,
     state: ParserState,
-    /// Of the entity whose header block is read.
+    /// Context of the header block being read.
     place: HeaderContext,
     head: Vec<u8>,
-    /// Where the present line begins in `head`.
+    /// Offset of the current line in `head`.
     head_line: usize,
-    /// In a text: the next octet begins a line.
+    /// In a body: whether the next byte starts a line.
     line_start: bool,
-    /// The line end before it, which is a delimiter's if one follows.
+    /// The last line ending, held back because it belongs to the delimiter if one follows.
     held: &'static [u8],
-    /// What came and cannot be judged yet: less than a line.
+    /// Buffered input that cannot be classified yet; less than one line.
     rest: Vec<u8>,
     parts: u32,
     ambiguous: bool,
@@ -102,12 +107,13 @@ impl MimeParser {
         }
     }
 
-    /// The message is beyond a limit, or can be read in two ways. No event comes any more.
+    /// Returns whether the message is ambiguous or exceeds a limit. No further events are emitted
+    /// after that.
     pub(crate) fn is_ambiguous(&self) -> bool {
         self.ambiguous
     }
 
-    /// Takes the next piece.
+    /// Parses the next chunk.
     pub(crate) fn push(&mut self, piece: &[u8], visitor: &mut impl Visitor) {
         if self.rest.is_empty() {
             let used = self.run(piece, false, visitor);
@@ -121,14 +127,14 @@ impl MimeParser {
         }
     }
 
-    /// The message ends here.
+    /// Ends the message and emits the remaining events.
     pub(crate) fn finish(&mut self, visitor: &mut impl Visitor) {
         let rest = std::mem::take(&mut self.rest);
         self.run(&rest, true, visitor);
         if self.ambiguous {
             return;
         }
-        // The last line may have no end, and may be one of a message within this one.
+        // The last line may be unterminated, and may belong to a nested message.
         while self.state == ParserState::Header
             && self.head.len() > self.head_line
             && !self.ambiguous
@@ -140,7 +146,7 @@ impl MimeParser {
         visitor.end(self.is_in_epilogue());
     }
 
-    /// Gives how many octets were used.
+    /// Parses `input` and returns the number of bytes consumed.
     fn run(&mut self, input: &[u8], last: bool, visitor: &mut impl Visitor) -> usize {
         let mut at = 0;
         while at < input.len() && !self.ambiguous {
@@ -159,7 +165,8 @@ impl MimeParser {
 
     fn header(&mut self, input: &[u8], visitor: &mut impl Visitor) -> usize {
         let line = self.head.len() - self.head_line;
-        // A line that may be no field is not taken further than needed to know it, and not up to the middle of a line end.
+        // If the line may not be a field, consume only enough to decide, and never stop inside a
+        // line ending.
         let crs = input.iter().take_while(|b| **b == b'\r').count();
         let room = match line < LOOK_BYTES_MAX || !self.is_header_line() {
             true => LOOK_BYTES_MAX.saturating_sub(line).max(crs + 1),
@@ -177,16 +184,16 @@ impl MimeParser {
         used
     }
 
-    /// The present line is a field, or goes on with one.
+    /// Returns whether the current line starts or continues a header field.
     fn is_header_line(&self) -> bool {
         let line = &self.head[self.head_line..];
         let is_folded = self.head_line > 0 && matches!(line.first(), Some(b' ' | b'\t'));
-        // Messages out of mailbox files may have the line before them, which readers pass over.
+        // Messages from mbox files may start with a separator line, which mail clients ignore.
         let is_mbox = || mail::is_mbox_line(line.trim_ascii_end());
         mail::header::field_name(line).is_some() || is_folded || is_mbox()
     }
 
-    /// The present line of the header block is whole, or long enough.
+    /// Classifies the current header line, once it is complete or long enough.
     fn classify_line(&mut self, visitor: &mut impl Visitor) {
         let line = &self.head[self.head_line..];
         if matches!(line, b"\r\n" | b"\n") {
@@ -212,14 +219,15 @@ impl MimeParser {
         }
     }
 
-    /// The header block ends where no body can follow. Of a message that was announced there may be nothing at all.
+    /// Ends open header blocks where no body can follow. A declared nested message may be entirely
+    /// empty.
     fn finish_open_headers(&mut self, visitor: &mut impl Visitor) {
         while self.state == ParserState::Header && !self.ambiguous {
             self.begin(Some(b""), visitor);
         }
     }
 
-    /// The header block is whole.
+    /// Emits the entity for a complete header block and starts its body.
     fn begin(&mut self, blank: Option<&[u8]>, visitor: &mut impl Visitor) {
         let head = std::mem::take(&mut self.head);
         self.head_line = 0;
@@ -295,7 +303,7 @@ impl MimeParser {
             Some(start) => (&input[..start], start),
             None if last => (input, input.len()),
             None => {
-                // What may be the beginning of a delimiter waits for the rest.
+                // Hold back bytes that may start a delimiter.
                 let waits = input.ends_with(b"\n-") || input.ends_with(b"\r");
                 let used = input.len() - usize::from(waits);
                 (&input[..used], used)
@@ -311,7 +319,7 @@ impl MimeParser {
         used
     }
 
-    /// A line that begins with two hyphens is worth a closer look.
+    /// Returns whether a line that starts with two hyphens could be a delimiter.
     fn may_be_delimiter(&self, line: &[u8]) -> bool {
         let name = &line[2..];
         self.levels.iter().any(|level| {
@@ -320,7 +328,7 @@ impl MimeParser {
         })
     }
 
-    /// The innermost.
+    /// Returns the index of the innermost multipart level.
     fn multipart(&self) -> Option<usize> {
         let is_one = |level: &Level| !level.boundary.is_empty();
         self.levels.iter().rposition(is_one)
@@ -331,14 +339,14 @@ impl MimeParser {
             .is_some_and(|level| self.levels[level].is_closed)
     }
 
-    /// A delimiter ends all that is within its multipart.
+    /// Handles a delimiter, which closes everything nested in its multipart.
     fn handle_delimiter(
         &mut self,
         (level, is_last): (usize, bool),
         line: &[u8],
         visitor: &mut impl Visitor,
     ) {
-        // Readers that find a last delimiter and no other one may show all of it.
+        // Clients that find only a closing delimiter may display the whole preamble.
         let is_before_parts = self.multipart() == Some(level) && !is_last;
         visitor.end(is_before_parts || self.is_in_epilogue());
         visitor.delimiter(std::mem::take(&mut self.held), line);
@@ -364,8 +372,9 @@ impl MimeParser {
     }
 }
 
-/// Whose delimiter a line is, and whether it is the last one. Unclear: it begins like one and goes on, or a part follows behind the last
-/// one, which readers take for different things.
+/// Returns the level whose delimiter `line` is, and whether it is the closing one. Sets `ambiguous`
+/// if the line only starts with a boundary, or opens a part after the closing delimiter; mail
+/// clients disagree on both.
 fn delimiter(levels: &[Level], ambiguous: &mut bool, line: &[u8]) -> Option<(usize, bool)> {
     let name = line.strip_prefix(b"--")?.trim_ascii_end();
     let all = levels.iter().enumerate().rev();

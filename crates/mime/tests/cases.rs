@@ -1,4 +1,4 @@
-//! Messages that people and programs send, one by one, and the limits.
+//! Conversion tests for real-world messages and for the limits.
 #![allow(clippy::disallowed_methods, reason = "a test may read the clock")]
 
 use std::sync::Arc;
@@ -41,7 +41,7 @@ fn text_is_encoded_once_and_labelled() {
                  Content-Transfer-Encoding: quoted-printable\r\n\r\nWir w=C3=BCnschen allen ein gutes neues Jahr.\r\n";
     assert_eq!(sent(text, NextHopSupport::default()), after);
     assert_eq!(sent(after, NextHopSupport::default()), after);
-    // Who takes UTF-8 gets it.
+    // A next hop that accepts UTF-8 gets it unchanged.
     assert_eq!(sent(text, ALL), text);
     let latin = sent(b"Subject: Gr\xfc\xdfe\r\nX: \xc3\xbc\r\n\r\nx\r\n", ALL);
     assert_eq!(
@@ -87,7 +87,7 @@ fn a_text_without_a_charset_gets_one_that_fits() {
         declared(b"Content-Type: text/plain; charset=koi8-r\r\n\r\n\xfc\r\n"),
         Some("koi8-r".into())
     );
-    // It says so itself.
+    // The body declares its own charset.
     let html = b"Content-Type: text/html\r\n\r\n<meta Charset=koi8-r>\xfc\r\n";
     assert!(
         sent(html, NextHopSupport::default())
@@ -125,7 +125,7 @@ fn shorter_encoding_is_chosen_per_part() {
     assert_eq!(parts[4], "--\r\n");
 }
 
-/// Nobody ended the multipart in the middle.
+/// The middle multipart has no closing delimiter.
 #[test]
 fn epilogue_is_found_despite_unclosed_multipart() {
     let open = |b: &str| format!("Content-Type: multipart/mixed; boundary={b}\r\n\r\n--{b}\r\n");
@@ -139,7 +139,7 @@ fn epilogue_is_found_despite_unclosed_multipart() {
     assert!(after.ends_with("\r\n--z--\r\n??\r\n--x--\r\n"), "{after}");
 }
 
-/// A reader that finds no part shows all of it.
+/// A client that finds no part displays the whole body.
 #[test]
 fn a_multipart_whose_boundary_never_comes_becomes_text() {
     let text = |boundary| {
@@ -194,7 +194,7 @@ fn signed_or_encrypted_content_is_unchanged() {
     ] {
         let sealed = format!("{head}\r\n--s\r\n\r\n{long}\r\n--s--");
         assert_eq!(sent(&sealed, NextHopSupport::default()), sealed);
-        // Within a message that is converted.
+        // The same content nested in a message that is converted.
         let is_message = head.starts_with("DKIM");
         let outer = if is_message {
             "Content-Type: message/rfc822\r\n\r\n"
@@ -216,7 +216,7 @@ fn signed_or_encrypted_content_is_unchanged() {
     }
 }
 
-/// Its name is a header field like others.
+/// The file name in the header is converted like any other parameter.
 #[test]
 fn uuencode_is_masked_and_nul_is_encoded() {
     let text = "Content-Transfer-Encoding: x-uuencode\r\nContent-Disposition: attachment; filename=\u{fc}\r\n\r\nbegin 600 \u{fc}\r\n";
@@ -244,7 +244,7 @@ fn a_message_within_a_message_is_converted_inside() {
     );
 }
 
-/// Else a program that looks for harm finds other parts than the reader does.
+/// Otherwise a malware scanner would see different parts than the mail client.
 #[test]
 fn no_line_becomes_a_delimiter() {
     for encoding in ["8bit", "quoted-printable", "base64"] {
@@ -260,7 +260,7 @@ fn no_line_becomes_a_delimiter() {
     }
 }
 
-/// Its fields would be encoded with the text, and shown.
+/// Otherwise its header fields would be encoded with the body and displayed.
 #[test]
 fn mbox_message_keeps_its_header() {
     let line = "From a@b.example Thu Dec 17 10:00:00 2026\r\n";
@@ -335,7 +335,7 @@ fn ambiguous_or_over_limit_messages_are_unchanged() {
         (behind("c"), false),
         (behind("--"), true),
         (behind("--\r\n--b--"), true),
-        // Some programs end each part like the last one.
+        // Some programs end every part with a closing delimiter.
         (behind("--\r\n--b"), false),
     ] {
         let head = &text[..text.len().min(100)];
@@ -357,7 +357,7 @@ fn a_text_without_a_header_gets_its_empty_line() {
         after.ends_with("quoted-printable\r\n\r\nSch=C3=B6n\r\nX: y\r\n"),
         "{after}"
     );
-    // Nor one within another message, whose only line does not end.
+    // The same for a nested message whose only line is unterminated.
     let after = sent(
         "Content-Type: message/rfc822\r\n\u{fc}X: ",
         NextHopSupport::default(),
@@ -375,7 +375,7 @@ fn a_text_without_a_header_gets_its_empty_line() {
     );
 }
 
-/// Twice as much takes twice as long, whatever it is.
+/// Pathological inputs must not take quadratic time.
 #[test]
 fn time_is_linear_in_the_size() {
     const INPUT_BYTES: usize = 1 << 19;

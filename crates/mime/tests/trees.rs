@@ -1,4 +1,5 @@
-//! Any MIME tree, before and after: another's reader finds the same in it.
+//! Property tests: an independent parser finds the same content in any MIME tree before and after
+//! conversion.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ fn converted(message: &[u8], takes: NextHopSupport, piece: usize) -> Vec<u8> {
     out
 }
 
-/// For next hops that take nothing.
+/// Converts for a next hop without 8BITMIME or SMTPUTF8.
 fn seven_bit(message: &[u8]) -> Vec<u8> {
     converted(message, NextHopSupport::default(), usize::MAX)
 }
@@ -35,9 +36,10 @@ fn one_space(text: &str) -> String {
     text.split_ascii_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// All that a reader shows of a message or part. The tree is taken apart here: mail-parser loses its way in some that are sound.
+/// Collects everything that a mail client displays of an entity. Multiparts are split here, because
+/// mail-parser misparses some valid trees.
 fn read(entity: &[u8], found: &mut Vec<String>) {
-    // A part may have no field, and mail-parser finds nothing then.
+    // Prepend a field, because mail-parser fails on a part without any.
     let entity = &[b"X-Part: x\r\n", entity].concat()[..];
     let message = MessageParser::default()
         .parse_headers(entity)
@@ -55,7 +57,7 @@ fn read(entity: &[u8], found: &mut Vec<String>) {
             }
             _ => continue,
         };
-        // These say how the rest is written.
+        // These fields only describe the encoding, so they may differ.
         if !["mime-version", "content-transfer-encoding"].contains(&&*name) {
             found.push(format!("{name}: {value}"));
         }
@@ -102,7 +104,7 @@ enum Tree {
 }
 
 impl Tree {
-    /// Header fields, empty line and body; boundaries are numbered, so that none stands in another.
+    /// Serializes the tree. Boundaries are numbered so that none contains another.
     fn write(&self, number: &mut u32, out: &mut Vec<u8>) {
         match self {
             Tree::Leaf { head, body } => {
@@ -134,7 +136,7 @@ impl Tree {
     }
 }
 
-/// Lines of a text, with its character set if it has one.
+/// Generates a text part's header and body, with or without a charset.
 fn text() -> impl Strategy<Value = (String, Vec<u8>)> {
     let words = prop_oneof![
         Just("\r\n".to_owned()),
@@ -191,7 +193,7 @@ fn tree() -> impl Strategy<Value = Tree> {
 fn config() -> ProptestConfig {
     ProptestConfig {
         cases: 200,
-        // The same trees every time; what fails becomes a test of its own.
+        // Fixed seed for reproducibility. Turn failures into regular tests.
         rng_seed: proptest::test_runner::RngSeed::Fixed(16),
         failure_persistence: None,
         ..ProptestConfig::default()

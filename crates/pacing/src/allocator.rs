@@ -1,4 +1,5 @@
-//! The allocator of the control group's leader: takes the nodes' reports, and answers with slots and permits.
+//! The cluster-wide rate-limit allocator, which runs on the control group's leader. Delivery nodes
+//! report their demand and receive connection slots and message permits.
 
 mod binding;
 mod census;
@@ -17,66 +18,71 @@ use crate::{CLOSING_TIME, HOLD_OFF, SHARE_LIFETIME};
 use census::UsageCounter;
 use site::Site;
 
-/// Names a node's stream within this process.
+/// Identifies a delivery node's stream within this process.
 pub type StreamId = u64;
 
-/// A report that changes nothing is answered when the last answer is this old.
+/// A report that changes nothing is answered only once the previous answer is this old.
 const RENEW_AFTER: Duration = Duration::from_millis(200);
-/// A node that was not heard for so long gets nothing new: it reports four times a second.
+/// A node that has been silent this long gets no new slots or permits. Nodes report four times a
+/// second.
 const SILENT_AFTER: Duration = Duration::from_secs(1);
-/// How often turns and pauses are looked at while there are sites.
+/// How often slot rotation and pauses are checked while any site (a next hop on a node) exists.
 const TICK: Duration = Duration::from_millis(50);
-/// How often what is over is forgotten, and nodes hear the learned rates.
+/// How often expired state is removed and learned rates are sent to the nodes.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(2);
-/// Unknown providers of which replies are remembered; nodes pause further ones by themselves.
+/// Maximum number of unknown providers whose replies are tracked. Nodes pause any further providers
+/// locally.
 const PROVIDERS_MAX: usize = 2_000;
-/// Each node gets all throttles whenever one changes. So much time passes until the next change for each provider and node.
+/// Minimum delay between throttle broadcasts, per provider and per node. Every change sends all
+/// throttles to every node.
 const BROADCAST_DELAY: Duration = Duration::from_micros(20);
-/// Throttles in one answer: below 2 MiB with their texts.
+/// Maximum throttles per answer. Keeps the answer, including reply texts, below 2 MiB.
 const THROTTLES_MAX: usize = 2 * PROVIDERS_MAX;
-/// Connections that one site may claim: what a DeliveryPool allows a node.
+/// Maximum connections one site may claim. Equals the most a DeliveryPool allows per node.
 const SITE_CONNECTIONS_MAX: u32 = 10_000;
 
 #[derive(Debug)]
 struct Node {
     last_report_at: Instant,
     is_connected: bool,
-    /// Of its last report, and of the last one that shares were renewed for.
+    /// Sequence number of the node's last report. `renewed_sequence` is that of the last report for
+    /// which shares were renewed.
     sequence: u64,
     renewed_sequence: u64,
     last_answer_at: Instant,
-    /// Of the last answer.
+    /// Number of the last answer sent to the node.
     answer_number: u64,
-    /// The revision of the restrictions that it has.
+    /// Revision of the restrictions last sent to the node.
     sent_revision: u64,
     sites: BTreeMap<u64, Site>,
     questions: Vec<v1::WhyQuestion>,
 }
 
-/// What a run gives.
+/// The result of one allocator run.
 #[derive(Debug, Default)]
 pub struct Output {
-    /// To send.
+    /// Answers to send to the nodes.
     pub answers: Vec<(StreamId, v1::ShareAnswer)>,
-    /// Streams to end: their shares are given to others.
+    /// Streams to close, because their shares are being reassigned.
     pub expired: Vec<StreamId>,
     /// When to run again if no report comes.
     pub wake: Option<Instant>,
 }
 
-/// See the module.
+/// Divides cluster-wide connection and rate limits among delivery nodes.
 #[derive(Debug)]
 pub struct Allocator {
-    /// Nothing new is handed out before.
+    /// No new slots or permits are granted before this time.
     grants_from: Instant,
     predecessor_until: Option<Instant>,
     nodes: BTreeMap<StreamId, Node>,
     keys: LimitStates,
     providers: BTreeMap<String, ProviderThrottle>,
     pauses: Vec<v1::ManualPause>,
-    /// Rises when the pauses or the throttles change.
+    /// Incremented when the pauses or throttles change.
     revision: u64,
-    /// Whether the throttles have changed since, and from when on nodes may be told that.
+    /// Whether the throttles changed since `revision` was incremented. `next_broadcast_at` is the
+    /// earliest time to broadcast the change.
     throttles_changed: bool,
     next_broadcast_at: Instant,
     order: permits::PermitScheduler,
@@ -84,7 +90,8 @@ pub struct Allocator {
 }
 
 impl Allocator {
-    /// `has_predecessor`: shares of an earlier allocator may be in use.
+    /// Creates an allocator. Set `has_predecessor` if shares from an earlier allocator may still be
+    /// in use.
     pub fn new(has_predecessor: bool, now: Instant) -> Allocator {
         Allocator {
             grants_from: if has_predecessor { now + HOLD_OFF } else { now },
@@ -101,7 +108,7 @@ impl Allocator {
         }
     }
 
-    /// Takes a report. The first one of a stream makes it known.
+    /// Processes a node's report. The first report on a stream registers the node.
     pub fn report(&mut self, stream: StreamId, report: v1::ShareReport, now: Instant) {
         let mut node = self.nodes.remove(&stream).unwrap_or_else(|| Node {
             last_report_at: now,
@@ -115,7 +122,7 @@ impl Allocator {
             questions: Vec::new(),
         });
         (node.last_report_at, node.sequence) = (now, report.sequence);
-        // A site that is left out holds nothing, and its number never comes back.
+        // A site missing from the report holds nothing, and its ID is never reused.
         let mut before = std::mem::take(&mut node.sites);
         for mut demand in report.sites {
             for count in [&mut demand.open, &mut demand.wanted, &mut demand.idle] {
@@ -137,7 +144,7 @@ impl Allocator {
             node.sites.insert(site.demand.site, site);
         }
         self.nodes.insert(stream, node);
-        // Later than that, a node's memory is older than this allocator's.
+        // After this window, the throttles a node remembers are older than this allocator's own.
         let is_new = now < self.grants_from + HOLD_OFF;
         for throttle in report.remembered.iter().filter(|_| is_new) {
             if let Some(feedback) = self.feedback(&throttle.provider, now) {
@@ -158,20 +165,21 @@ impl Allocator {
         }
     }
 
-    /// A stream has ended. Its node may use its shares until they end.
+    /// Marks a stream as closed. The node may keep using its shares until they expire.
     pub fn disconnected(&mut self, stream: StreamId) {
         if let Some(node) = self.nodes.get_mut(&stream) {
             node.is_connected = false;
         }
     }
 
-    /// People's pauses, which every node must know.
+    /// Sets the manual pauses, which are sent to every node.
     pub fn set_pauses(&mut self, pauses: Vec<v1::ManualPause>) {
         self.revision += u64::from(pauses != self.pauses);
         self.pauses = pauses;
     }
 
-    /// Ends the pause that a provider's replies caused, for one tenant or for all. Says whether there was one.
+    /// Ends a pause caused by a provider's replies, for one tenant or all. Returns whether a pause
+    /// was active.
     pub fn resume(&mut self, provider: &str, tenant: &str, now: Instant) -> bool {
         let mut ended = false;
         for (key, feedback) in &mut self.providers {
@@ -181,15 +189,16 @@ impl Allocator {
         ended
     }
 
-    /// Puts a question into every node's next answer. Gives the number of nodes.
+    /// Queues a diagnostic question for every connected node's next answer. Returns the number of
+    /// nodes.
     pub fn broadcast_question(&mut self, question: &v1::WhyQuestion) -> usize {
         let nodes = self.nodes.values_mut().filter(|node| node.is_connected);
         let queued = nodes.map(|node| node.questions.push(question.clone()));
         queued.fold(0, |count, ()| count + 1)
     }
 
-    /// Hands out what is due. `is_confirmed`: a majority has confirmed this leader within [`crate::CONFIRMED_FOR`]; if not, no share is
-    /// renewed.
+    /// Grants the slots and permits that are due. Shares are renewed only if `is_confirmed`,
+    /// meaning a majority confirmed this leader within [`crate::CONFIRMED_FOR`].
     pub fn run(&mut self, is_confirmed: bool, now: Instant) -> Output {
         let mut out = Output::default();
         self.expire(&mut out, now);
@@ -254,7 +263,7 @@ impl Allocator {
         }
     }
 
-    /// Frees the shares of nodes that fell silent, and forgets what is over.
+    /// Frees the shares of silent nodes and removes expired state.
     fn expire(&mut self, out: &mut Output, now: Instant) {
         let is_gone = |_: &StreamId, node: &mut Node| match node.sites.is_empty() {
             true => !node.is_connected,
@@ -262,7 +271,7 @@ impl Allocator {
         };
         for (stream, node) in self.nodes.extract_if(.., is_gone) {
             for site in node.sites.values() {
-                // Nobody knows what became of its permits.
+                // The outcome of the node's outstanding permits is unknown, so count them as used.
                 for flow in &site.demand.flows {
                     let outstanding = site.outstanding_of(flow);
                     count_used(&mut self.keys, site.keys_of(flow), outstanding, now);

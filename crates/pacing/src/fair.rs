@@ -1,18 +1,20 @@
-//! The order in which mail that waits for one next hop goes: weighted between tenants, then by priority, then by age.
+//! Orders the mail waiting for one next hop: weighted fair between tenants, then by priority, then
+//! by age.
 
 use std::collections::VecDeque;
 
 use crate::turns::FairScheduler;
 
-/// Each so many messages of a tenant is the oldest of its least urgent, as in the queue: urgent mail must not starve the rest.
+/// Every Nth message of a tenant is its oldest one of the lowest priority, as in the queue, so
+/// urgent mail cannot starve the rest.
 pub(crate) const AGING_INTERVAL: u32 = 8;
 
-/// Where an item stands among those of its tenant.
+/// An item's sort key within its tenant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rank {
     /// Higher goes first (RFC 6710).
     pub priority: i32,
-    /// When its message was accepted, ms since 1970.
+    /// When the message was accepted, in ms since the Unix epoch.
     pub arrived_ms: u64,
 }
 
@@ -42,10 +44,11 @@ impl<T> Flow<T> {
     }
 }
 
-/// Items of several tenants.
+/// A weighted fair queue of items from several tenants.
 #[derive(Debug)]
 pub struct FairQueue<T> {
-    /// At most one is empty: it is kept so that a lone tenant's messages allocate nothing.
+    /// One flow per tenant. At most one is empty; it is kept so that a lone tenant's messages need
+    /// no allocation.
     flows: Vec<Flow<T>>,
     turns: FairScheduler,
     len: usize,
@@ -62,7 +65,7 @@ impl<T> Default for FairQueue<T> {
 }
 
 impl<T> FairQueue<T> {
-    /// Adds an item behind those of its tenant that go before it or rank the same.
+    /// Inserts an item after the tenant's items of better or equal rank.
     pub fn push(&mut self, tenant: &str, weight: u32, rank: Rank, item: T) {
         let known = self.flows.iter().position(|flow| flow.tenant == tenant);
         let place = known.unwrap_or_else(|| {
@@ -83,7 +86,8 @@ impl<T> FairQueue<T> {
         self.len += 1;
     }
 
-    /// The next item of the tenants that `is_eligible` go. Of two that are equally due, the one with less mail goes first.
+    /// Removes the next item among the tenants for which `is_eligible` returns true. On a tie, the
+    /// tenant with less mail goes first.
     pub fn pop(&mut self, is_eligible: impl Fn(&str) -> bool) -> Option<T> {
         let is_alone = self.flows.len() == 1;
         let ready = self.flows.iter_mut();
@@ -101,7 +105,8 @@ impl<T> FairQueue<T> {
         item
     }
 
-    /// Takes out the items that `predicate` chooses. It sees each tenant's last item first.
+    /// Removes and returns the items for which `predicate` returns true. Each tenant's items are
+    /// visited last to first.
     pub fn extract(&mut self, mut predicate: impl FnMut(&T) -> bool) -> Vec<T> {
         let mut taken = Vec::new();
         for flow in &mut self.flows {
@@ -117,13 +122,13 @@ impl<T> FairQueue<T> {
         taken
     }
 
-    /// Each tenant that has items, with their number and the rank of the first.
+    /// Returns each tenant that has items, with the item count and the rank of its first item.
     pub fn tenants(&self) -> impl Iterator<Item = (&str, usize, Rank)> {
         let flows = self.flows.iter();
         flows.filter_map(|flow| Some((&*flow.tenant, flow.items.len(), flow.items.front()?.0)))
     }
 
-    /// All items.
+    /// Iterates over all items.
     pub fn iter(&self) -> impl Iterator<Item = &T> {
         let flows = self.flows.iter();
         flows.flat_map(|flow| flow.items.iter().map(|(_, item)| item))
@@ -134,7 +139,7 @@ impl<T> FairQueue<T> {
         self.len
     }
 
-    /// Whether there is none.
+    /// Whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }

@@ -1,5 +1,5 @@
-//! What a provider's replies teach about its pace, for the whole cluster. A refusal takes much away at once, and success gives it back
-//! slowly.
+//! Cluster-wide congestion control, driven by a provider's replies. A rejection cuts the rate and
+//! connection window sharply; successes restore them slowly.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,36 +8,39 @@ use proto::v1;
 
 use crate::{RATE_WINDOW, millis};
 
-/// Connections with which a known provider begins.
+/// Initial connection window for a known provider.
 const WINDOW_START: f64 = 2.0;
-/// A full window gains a connection after this time without success too: one host that is silent must not hold up the provider's others.
+/// A full window grows by one connection after this time even without a success, so one
+/// unresponsive host cannot block the provider's other hosts.
 const WIDEN_AFTER: Duration = Duration::from_secs(1);
-/// The same after a refusal.
+/// Replaces `WIDEN_AFTER` after a rejection.
 const WIDEN_CAUTIOUSLY_AFTER: Duration = Duration::from_secs(15);
-/// How long no more connections are tried after one too many.
+/// How long the window stays fixed after a "too many connections" reply.
 const WINDOW_HOLD_TIME: Duration = Duration::from_secs(60);
-/// Messages a second: the lowest first guess at a rate, and the lowest rate.
+/// Lower bound of the first rate estimate, in messages per second. `RATE_MIN` bounds later
+/// estimates.
 const RATE_FIRST_MIN: f64 = 1.0;
 const RATE_MIN: f64 = 1.0 / 60.0;
-/// What is left of the rate after a request to slow down, and after a pause, which costs more.
+/// Factor applied to the rate after a slow-down signal. A pause costs more and uses `PAUSE_FACTOR`.
 const SLOW_DOWN_FACTOR: f64 = 0.7;
 const PAUSE_FACTOR: f64 = 0.5;
-/// By how much the rate grows in a second of sending, until a second refusal has shown where the limit lies.
+/// Rate growth per second of sending, until a second rejection locates the provider's limit.
 const GROWTH_SEARCHING: f64 = 0.1;
-/// By how much it grows afterwards in the time of one pause. The longer a refusal stops the mail, the more seldom one is risked.
+/// Rate growth per pause duration once the limit is located. The longer a rejection stops mail, the
+/// less often one is risked.
 const GROWTH_PER_PAUSE: f64 = 0.03;
-/// One message raises the rate by this part at most.
+/// Maximum fraction by which one message raises the rate.
 const GROWTH_STEP_MAX: f64 = 0.1;
-/// Refusals without a success in between double the pause, up to this.
+/// Consecutive rejections double the pause, up to this limit.
 const PAUSE_DOUBLED_MAX: Duration = Duration::from_secs(600);
-/// The longest pause that a node may ask for: the longest of a reply rule.
+/// The longest pause a node may request. Equals the longest pause of a reply rule.
 const PAUSE_MAX: Duration = Duration::from_secs(24 * 3600);
-/// What was learned is forgotten after so long without a refusal.
+/// Learned limits are dropped after this long without a rejection.
 const LEARNED_LIMIT_TTL: Duration = Duration::from_secs(900);
-/// A provider without connections for so long starts slowly again.
+/// A provider without connections for this long returns to slow start.
 const IDLE_AFTER: Duration = Duration::from_secs(60);
 
-/// The rule and the reply behind a restriction.
+/// The reply rule and SMTP reply that caused a restriction.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ThrottleCause {
     pub(crate) rule: String,
@@ -47,20 +50,21 @@ pub(crate) struct ThrottleCause {
 #[derive(Debug)]
 pub(crate) struct ProviderThrottle {
     window: f64,
-    /// The window is not widened by time before this, nor by success before `held_until`.
+    /// Start of the wait before the next time-based window growth. Successes do not grow the window
+    /// before `held_until`.
     widened: Instant,
     held_until: Instant,
-    /// Messages a second.
+    /// Learned rate, in messages per second.
     rate: Option<f64>,
     growth: f64,
-    /// Refusals since the last success.
+    /// Rejections since the last success.
     consecutive_rejections: u32,
-    /// The end of the last pause, or the last refusal; `None`: there was none.
+    /// End of the last pause, or time of the last rejection. `None` if there was neither.
     pub(crate) backoff_until: Option<Instant>,
     pub(crate) cause: ThrottleCause,
-    /// Tenants that are paused.
+    /// Paused tenants, with the end and cause of each pause.
     paused_tenants: BTreeMap<String, (Instant, ThrottleCause)>,
-    /// Over all nodes, as of the last run.
+    /// Open connections across all nodes, as of the last allocator run.
     pub(crate) open: u32,
     pub(crate) established: u32,
     pub(crate) last_active: Instant,
@@ -88,17 +92,18 @@ impl ProviderThrottle {
         self.window as u32
     }
 
-    /// 0: no rate was learned.
+    /// Returns the learned rate in messages per hour, or 0 if there is none.
     pub(crate) fn per_hour(&self) -> u32 {
         self.rate.map_or(0, |rate| (rate * 3600.0).ceil() as u32)
     }
 
-    /// It limits the provider's sites, also those that do not start slowly.
+    /// Whether a learned rate applies. If so, it also limits the provider's sites that do not use
+    /// slow start.
     pub(crate) fn is_throttled(&self) -> bool {
         self.rate.is_some()
     }
 
-    /// Connections that were open before this allocator heard of them.
+    /// Grows the window to include connections opened before this allocator knew of them.
     pub(crate) fn adopt(&mut self, connections: u32) {
         if self.backoff_until.is_none() {
             self.window += f64::from(connections);
@@ -106,7 +111,7 @@ impl ProviderThrottle {
     }
 
     pub(crate) fn record_accepted(&mut self, count: u32, now: Instant) {
-        // What was under way when a pause began says nothing of the time after it.
+        // Messages in flight when a pause began say nothing about the provider's state after it.
         if count == 0 || self.backoff_until.is_some_and(|from| now < from) {
             return;
         }
@@ -122,7 +127,8 @@ impl ProviderThrottle {
         }
     }
 
-    /// The window keeps a site without any connection waiting.
+    /// Called when the window blocks a site that has no connection. Grows the window if enough time
+    /// has passed.
     pub(crate) fn widen_if_due(&mut self, now: Instant) {
         let after = match self.backoff_until {
             Some(_) => WIDEN_CAUTIOUSLY_AFTER,
@@ -133,7 +139,7 @@ impl ProviderThrottle {
         }
     }
 
-    /// A refusal. `nodes`: how many send to the provider.
+    /// Applies a rejection from the provider. `nodes` is the number of nodes sending to it.
     pub(crate) fn signal(&mut self, signal: &v1::ProviderSignal, nodes: u32, now: Instant) {
         let cause = ThrottleCause {
             rule: signal.rule.clone(),
@@ -157,7 +163,7 @@ impl ProviderThrottle {
             v1::SignalKind::SlowDown => SLOW_DOWN_FACTOR,
             v1::SignalKind::Pause => PAUSE_FACTOR,
         };
-        // Refusals of what was under way together are one lesson, but the longest pause holds.
+        // Rejections of concurrent messages count as one, but the longest pause wins.
         if let Some(until) = self.backoff_until.filter(|until| now < *until) {
             if signal.kind() == v1::SignalKind::Pause && now + pause > until {
                 (self.backoff_until, self.cause) = (Some(now + pause), cause);
@@ -187,7 +193,7 @@ impl ProviderThrottle {
         self.consecutive_rejections += 1;
     }
 
-    /// Takes over what a node knows from an earlier allocator.
+    /// Restores a throttle that a node received from an earlier allocator.
     pub(crate) fn restore(&mut self, throttle: &v1::Throttle, now: Instant) {
         let until = now + Duration::from_millis(throttle.paused_ms.into()).min(PAUSE_MAX);
         let cause = ThrottleCause {
@@ -208,7 +214,8 @@ impl ProviderThrottle {
         }
     }
 
-    /// A person ends the pause of a tenant, or with an empty name all pauses. Says whether there was one.
+    /// Manually ends a tenant's pause, or all pauses if `tenant` is empty. Returns whether a pause
+    /// was active.
     pub(crate) fn resume(&mut self, tenant: &str, now: Instant) -> bool {
         let before = self.paused_tenants.len();
         self.paused_tenants
@@ -220,7 +227,7 @@ impl ProviderThrottle {
         ends || self.paused_tenants.len() < before
     }
 
-    /// Forgets what is over. Says whether anything is left.
+    /// Removes expired state. Returns whether any state remains.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
         self.paused_tenants.retain(|_, (until, _)| now < *until);
         if (self.backoff_until).is_some_and(|from| now >= from + LEARNED_LIMIT_TTL) {
@@ -232,7 +239,7 @@ impl ProviderThrottle {
             || now < self.last_active + IDLE_AFTER
     }
 
-    /// What the nodes must know.
+    /// Returns the throttles to send to the nodes.
     pub(crate) fn throttles(&self, provider: &str, now: Instant) -> Vec<v1::Throttle> {
         let throttle =
             |tenant: &str, until: Instant, per_hour, cause: &ThrottleCause| v1::Throttle {

@@ -1,4 +1,4 @@
-//! One limit at the allocator, with what is counted against it.
+//! The allocator's state for one limit, and the usage counted against it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,43 +11,46 @@ use crate::meter::Meter;
 use crate::turns::FairScheduler;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// Under a rate there are no more connections than get a message within this time: hosts end those that stay silent for long.
+/// Under a rate limit, connections are capped so that each gets a message within this time. Hosts
+/// close connections that idle for long.
 pub(crate) const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// A tenant or a pool has so many at least, whatever its rate: one host that does not answer must not take them all.
+/// Minimum slots for a tenant or pool limit, whatever its rate, so one unresponsive host cannot
+/// take them all.
 const WIDE_SLOTS_MIN: u32 = 8;
 
 pub(crate) type LimitStates = HashMap<Arc<str>, LimitState>;
 
-/// What all sites hold of a limit. It is counted anew in each run.
+/// Usage of one limit across all sites. Recomputed on every allocator run.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Load {
     /// Slots that nodes may use from now on.
     pub(crate) granted: u32,
-    /// Of those, the slots of nodes that are silent or have come back on another stream.
+    /// Granted slots held by nodes that are silent or have reconnected on another stream.
     pub(crate) absent: u32,
-    /// Slots that may be in use: those, and the ones that were taken back and are not known to be closed.
+    /// Slots that may be in use: granted slots plus reclaimed slots not yet confirmed closed.
     pub(crate) charged: u32,
-    /// Permits that were not reported yet.
+    /// Permits not yet reported as used or returned.
     pub(crate) outstanding: u32,
-    /// A tenant's transactions.
+    /// Transactions in progress, for a tenant limit.
     pub(crate) running: u32,
 }
 
 #[derive(Debug)]
 pub(crate) struct LimitState {
     pub(crate) limit: v1::SharedLimit,
-    /// It comes from a provider's replies. Its rate changes all the time, so it is only a spacing.
+    /// Whether the limit was learned from a provider's replies. Such a rate changes constantly, so
+    /// only message spacing is enforced.
     pub(crate) is_learned: bool,
     pub(crate) paused_until: Option<Instant>,
     pub(crate) load: Load,
     pub(crate) meter: Meter,
     pub(crate) turns: FairScheduler,
-    /// When a site last named it.
+    /// When a site last referenced this limit.
     pub(crate) last_referenced: Instant,
-    /// When its rate last kept a message waiting.
+    /// When the rate limit last delayed a message.
     pub(crate) rate_blocked_at: Option<Instant>,
-    /// When its connections last did.
+    /// When the connection limit last delayed a message.
     pub(crate) slots_blocked_at: Option<Instant>,
 }
 
@@ -66,7 +69,8 @@ impl LimitState {
         }
     }
 
-    /// Takes a site's view of the limit; `first`: in this run. While a change reaches the nodes, the lowest values hold.
+    /// Merges one site's view of the limit. `first` marks the first view in this run. While a
+    /// config change propagates, the lowest values apply.
     pub(crate) fn merge_limit(&mut self, limit: &v1::SharedLimit, first: bool) {
         if self.limit == *limit {
             return;
@@ -110,7 +114,7 @@ impl LimitState {
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
     }
 
-    /// When the next message may begin; `None`: after a permit is reported.
+    /// Returns when the next message may start, or `None` if a permit must be reported first.
     pub(crate) fn due(&self, now: Instant) -> Option<Instant> {
         let spaced = self.meter.spaced_at(self.interval(), now);
         match self.is_learned {
@@ -130,7 +134,7 @@ impl LimitState {
         }
     }
 
-    /// Nothing that it remembers counts any more.
+    /// Whether the limit has been unused for so long that its recorded usage no longer matters.
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
         let memory = if self.is_learned { HOUR / 60 } else { HOUR };
         now >= self.last_referenced + memory

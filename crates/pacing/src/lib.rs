@@ -26,23 +26,27 @@ pub use allocator::{Allocator, Output, StreamId};
 pub use fair::{FairQueue, Rank};
 pub use share::{Permit, Share};
 
-/// How long a share holds after the report that it answers was sent. It covers a usual election, and every death of a node or
-/// leader costs a scarce slot this time.
+/// How long a rate-limit share stays valid, counted from when the report it answers was sent. Long
+/// enough to cover a typical election. Every node or leader failure leaves a scarce slot unused for
+/// this time.
 pub const SHARE_LIFETIME: Duration = Duration::from_secs(2);
-/// How long a node whose share has ended gets to finish its transactions and close its connections.
+/// Time a node has to finish transactions and close connections after its share expires.
 pub const CLOSING_TIME: Duration = Duration::from_millis(1500);
-/// How long an allocator may hand out shares after a majority of the control group last confirmed its term: three of those rounds.
+/// How long an allocator may hand out shares after a majority of the control group last confirmed
+/// its term: three of those rounds.
 pub const CONFIRMED_FOR: Duration = Duration::from_millis(1500);
-/// How long a new allocator hands out nothing new. By then every share of its predecessor has ended.
+/// How long a new allocator waits before granting anything new. By then all of its predecessor's
+/// shares have expired.
 pub const HOLD_OFF: Duration = CONFIRMED_FOR
     .saturating_add(SHARE_LIFETIME)
     .saturating_add(CLOSING_TIME);
-/// A longer pause closes connections and sends mail back to the queue. Through a shorter one both wait.
+/// A pause longer than this closes connections and returns mail to the queue. During a shorter
+/// pause both wait.
 pub const LONG_PAUSE: Duration = Duration::from_secs(10);
 /// The time over which nodes count accepted messages.
 pub const RATE_WINDOW: Duration = Duration::from_secs(10);
 
-/// The tightest rate of a limit, in messages an hour.
+/// Returns a limit's strictest rate, in messages per hour.
 pub fn hourly_rate(limit: &v1::SharedLimit) -> Option<u32> {
     let rates = [
         limit.per_second.saturating_mul(3600),
@@ -52,12 +56,13 @@ pub fn hourly_rate(limit: &v1::SharedLimit) -> Option<u32> {
     rates.into_iter().filter(|rate| *rate > 0).min()
 }
 
-/// What people call a provider. Its key is that name, and where several next hops may have it, a `#` and what tells them apart.
+/// Returns the display name in a provider key. If several next hops can share a name, the key adds
+/// `#` and a distinguishing suffix.
 pub fn provider_name(key: &str) -> &str {
     key.split('#').next().unwrap_or(key)
 }
 
-/// A rate for people, like `10 messages a second`.
+/// Formats a rate for display, such as `10 messages a second`.
 pub fn format_rate(per_hour: u32) -> String {
     let (count, unit) = match per_hour {
         _ if per_hour.is_multiple_of(3600) || per_hour >= 36_000 => (per_hour / 3600, "a second"),
@@ -68,7 +73,7 @@ pub fn format_rate(per_hour: u32) -> String {
     format!("{count} message{plural} {unit}")
 }
 
-/// Whole milliseconds, rounded up so that what has not ended is never 0.
+/// Converts to milliseconds, rounding up so that remaining time is never reported as 0.
 pub fn millis(time: Duration) -> u32 {
     u32::try_from(time.as_micros().div_ceil(1000)).unwrap_or(u32::MAX)
 }

@@ -1,8 +1,9 @@
-//! When a rate lets the next message begin.
+//! Decides when a rate limit allows the next message.
 //!
-//! Two rules hold together. Permits are spread evenly, which needs no memory and so survives a change of leader. And a permit counts
-//! against its second, minute or hour from when it is handed out until that span has passed after the host answered it. So no delay
-//! between allocator, node and host can crowd more than the limit into one span at the host.
+//! Two rules apply together. First, permits are spaced evenly, which needs no history and so
+//! survives a leader change. Second, a permit counts against its second, minute or hour window from
+//! when it is granted until one full window after the host responded. No delay between allocator,
+//! node and host can therefore exceed the limit as the host sees it.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -14,12 +15,13 @@ const WINDOWS: [Duration; 3] = [
     Duration::from_secs(60),
     Duration::from_secs(3600),
 ];
-/// How far the spacing may catch up after a late permit. Timers are coarser than the intervals of high rates.
+/// How far the spacing may catch up after a late permit. Timers are coarser than the intervals of
+/// high rates.
 const CATCH_UP: Duration = Duration::from_millis(50);
-/// Uses within this part of a span are kept as one, at the later time.
+/// Uses within 1/`RESOLUTION` of a window are merged and recorded at the later time.
 const RESOLUTION: u32 = 1000;
 
-/// The uses within one span.
+/// Permits used within one sliding window.
 #[derive(Debug, Default)]
 struct SlidingWindow {
     /// First use, last use and count of each group.
@@ -41,7 +43,7 @@ impl SlidingWindow {
         }
     }
 
-    /// When fewer than `room` are left in the span; `None`: they are already.
+    /// Returns when the window will hold fewer than `room` uses, or `None` if it already does.
     fn below_at(&self, room: u32, span: Duration) -> Option<Instant> {
         let (mut left, mut at) = (self.total, None);
         for (_, last, count) in &self.groups {
@@ -66,18 +68,20 @@ fn rates(limit: &v1::SharedLimit) -> [u32; 3] {
 }
 
 impl Meter {
-    /// `last`: until when an earlier allocator's permits may have been used.
+    /// Creates a meter. `last` is the latest time an earlier allocator's permits may have been
+    /// used.
     pub(crate) fn new(last: Option<Instant>) -> Meter {
         let uses = Default::default();
         Meter { last, uses }
     }
 
-    /// When the spacing allows the next permit, or `now` if it does already.
+    /// Returns when even spacing allows the next permit, or `now` if it already does.
     pub(crate) fn spaced_at(&self, interval: Duration, now: Instant) -> Instant {
         self.last.map_or(now, |last| now.max(last + interval))
     }
 
-    /// When every span has room beside the permits that are `outstanding`; `None`: only after one of those is reported.
+    /// Returns when every window has capacity beyond the `outstanding` permits, or `None` if one of
+    /// them must be reported first.
     pub(crate) fn capacity_at(
         &self,
         limit: &v1::SharedLimit,
@@ -100,7 +104,7 @@ impl Meter {
         self.last = Some(due);
     }
 
-    /// The host has seen these messages by now.
+    /// Records `count` messages that the host has received by `now`.
     pub(crate) fn record_used(&mut self, limit: &v1::SharedLimit, count: u32, now: Instant) {
         for ((rate, span), uses) in rates(limit).into_iter().zip(WINDOWS).zip(&mut self.uses) {
             if rate > 0 && count > 0 {

@@ -1,4 +1,4 @@
-//! What a delivery node may use of the limits of one next hop, and what it has to report of that.
+//! A delivery node's share of the limits for one next hop, and the usage it must report.
 
 use std::time::{Duration, Instant};
 
@@ -6,10 +6,12 @@ use proto::v1;
 
 use crate::SHARE_LIFETIME;
 
-/// A permit that no connection took within this time goes back: saved up, permits would leave in a burst.
+/// A permit not taken by a connection within this time is returned. Accumulated permits would cause
+/// a burst.
 const PERMIT_LIFETIME: Duration = Duration::from_millis(500);
 
-/// Leave for one message to begin. It ends in [`Share::return_unused`], or in [`Share::mark_used`] and [`Share::mark_ended`].
+/// Permission to start one message. Finish it with [`Share::return_unused`], or with
+/// [`Share::mark_used`] followed by [`Share::mark_ended`].
 #[derive(Debug)]
 #[must_use = "the allocator counts a permit until it is reported"]
 pub struct Permit {
@@ -23,28 +25,29 @@ struct TenantPermits {
     tenant: String,
     held: u32,
     received_at: Instant,
-    /// Taken, and not answered by the host yet.
+    /// Permits taken for messages that the host has not responded to yet.
     in_flight: u32,
     used: u32,
     returned: u32,
     running: u32,
 }
 
-/// See the module.
+/// The connection slots and message permits that a delivery node holds for one next hop.
 #[derive(Debug, Default)]
 pub struct Share {
     connections: u32,
     valid_until: Option<Instant>,
-    /// The stream that granted it stands.
+    /// Whether the stream that granted this share is still open.
     is_attached: bool,
-    /// Counts streams: the next allocator knows nothing of this one's permits.
+    /// Stream generation. The next allocator does not know about permits from earlier streams.
     stream: u64,
     accounts: Vec<TenantPermits>,
     binding_constraint: Option<v1::Constraint>,
 }
 
 impl Share {
-    /// Takes an answer to the report that was `sent` then. Says whether the allocator waits to hear of the change.
+    /// Applies the allocator's answer to the report sent at `sent`. Returns whether the slot count
+    /// dropped, which the node must acknowledge.
     pub fn apply(&mut self, share: v1::SiteShare, sent: Instant, now: Instant) -> bool {
         let is_lowered = share.connections < self.connections;
         (self.connections, self.binding_constraint) = (share.connections, share.binding);
@@ -56,7 +59,7 @@ impl Share {
         is_lowered
     }
 
-    /// The stream has ended. Connections that are open may go on until the share ends.
+    /// Handles the end of the stream. Open connections may continue until the share expires.
     pub fn detach(&mut self) {
         self.is_attached = false;
         self.stream += 1;
@@ -70,7 +73,7 @@ impl Share {
         }
     }
 
-    /// The site is left out of reports from now on, which gives everything back.
+    /// Releases all slots and permits. The site is omitted from reports from now on.
     pub fn release(&mut self) {
         let stream = self.stream + 1;
         *self = Share {
@@ -79,7 +82,7 @@ impl Share {
         };
     }
 
-    /// Whether it holds now.
+    /// Whether the share is valid at `now`.
     pub fn is_valid(&self, now: Instant) -> bool {
         self.valid_until.is_some_and(|until| now < until)
     }
@@ -89,7 +92,7 @@ impl Share {
         self.valid_until.is_some()
     }
 
-    /// Connections that may stay open.
+    /// Returns how many connections may stay open.
     pub fn keep_limit(&self, now: Instant) -> u32 {
         if self.is_valid(now) {
             self.connections
@@ -98,7 +101,7 @@ impl Share {
         }
     }
 
-    /// Up to so many connections, new ones may be opened.
+    /// Returns the connection count up to which new connections may be opened.
     pub fn open_limit(&self, now: Instant) -> u32 {
         if self.is_attached {
             self.keep_limit(now)
@@ -107,7 +110,7 @@ impl Share {
         }
     }
 
-    /// The permits that a tenant has.
+    /// Returns the number of usable permits the tenant holds.
     pub fn permits(&self, tenant: &str, now: Instant) -> u32 {
         let account = self.accounts.iter().find(|one| one.tenant == tenant);
         let account =
@@ -115,7 +118,7 @@ impl Share {
         account.map_or(0, |account| account.held)
     }
 
-    /// Takes one of them.
+    /// Takes one of the tenant's permits.
     pub fn take(&mut self, tenant: &str, now: Instant) -> Option<Permit> {
         self.permits(tenant, now).checked_sub(1)?;
         let account = self.account(tenant, now);
@@ -126,7 +129,7 @@ impl Share {
         })
     }
 
-    /// Nothing was sent with the permit.
+    /// Gives back a permit with which nothing was sent.
     pub fn return_unused(&mut self, permit: Permit, now: Instant) {
         if permit.stream == self.stream {
             let account = self.account(&permit.tenant, now);
@@ -134,7 +137,7 @@ impl Share {
         }
     }
 
-    /// The host has answered the permit's message, or never will.
+    /// Marks a permit as used, once the host has responded to its message or never will.
     pub fn mark_used(&mut self, permit: &Permit, now: Instant) {
         let is_current = permit.stream == self.stream;
         let account = self.account(&permit.tenant, now);
@@ -144,12 +147,13 @@ impl Share {
         }
     }
 
-    /// The transaction of a used permit has ended.
+    /// Records that the transaction of a used permit has ended.
     pub fn mark_ended(&mut self, permit: Permit, now: Instant) {
         self.account(&permit.tenant, now).running -= 1;
     }
 
-    /// Adds what became of the permits to the demand of a report. `flow` makes the entry of a tenant that has no mail waiting.
+    /// Adds permit usage to the demand in a report. `flow` creates the entry for a tenant with no
+    /// waiting mail.
     pub fn report(
         &mut self,
         flows: &mut Vec<v1::FlowDemand>,
@@ -170,13 +174,14 @@ impl Share {
             flow.returned = std::mem::take(&mut account.returned) + account.held - kept;
             flow.used = std::mem::take(&mut account.used);
             (flow.running, account.held) = (account.running, kept);
-            // The allocator takes each permit that it has not heard of for a message that still waits.
+            // The allocator assumes that each unreported permit belongs to a message that is still
+            // waiting.
             flow.waiting += account.in_flight;
         }
         (self.accounts).retain(|one| one.held + one.in_flight + one.running > 0);
     }
 
-    /// Permits that connections have taken and the allocator has not heard of.
+    /// Returns the number of permits taken by connections but not yet reported as used.
     pub fn in_flight(&self) -> u32 {
         self.accounts.iter().map(|account| account.in_flight).sum()
     }
@@ -186,7 +191,7 @@ impl Share {
         self.accounts.is_empty()
     }
 
-    /// What keeps mail waiting, as the allocator last said.
+    /// Returns the limit that is delaying mail, according to the allocator's last answer.
     pub fn binding_constraint(&self) -> Option<&v1::Constraint> {
         self.binding_constraint.as_ref()
     }

@@ -1,4 +1,4 @@
-//! What an account may do: log in here, and send and write as its own addresses.
+//! Account authorization: who may log in, and which sender and author addresses an account may use.
 
 use std::sync::Arc;
 
@@ -8,21 +8,22 @@ use resource::{Account, AuthUse, Catalog};
 
 use crate::{Client, Refusal, Verdict};
 
-/// Addresses and domains of an account that a refusal names.
+/// Maximum number of allowed senders listed in a rejection.
 const SENDERS_NAMED_MAX: usize = 3;
 
-/// How clients may log in.
+/// The AUTH options offered to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoginOffer {
-    /// Without TLS too.
+    /// AUTH is allowed without TLS.
     pub in_clear: bool,
-    /// Nothing is taken before it.
+    /// AUTH is required before sending mail.
     pub required: bool,
-    /// With tokens too.
+    /// Bearer tokens are accepted.
     pub tokens: bool,
 }
 
-/// Whether clients may log in here; `None`: they cannot, or nobody has an account.
+/// Returns the AUTH options for a client, or `None` if AUTH is off, or is optional and no accounts
+/// exist.
 pub fn offer(catalog: &Catalog, client: &Client) -> Option<LoginOffer> {
     let listener = &client.listener;
     let required = match listener.auth {
@@ -40,11 +41,11 @@ pub fn offer(catalog: &Catalog, client: &Client) -> Option<LoginOffer> {
     })
 }
 
-/// AUTH: whether a client may go on as `account` of its facts, whose password it knows or not. Who knows it not learns nothing of the
-/// account, nor whether there is one.
+/// Decides whether a client may log in as its `account`. Without the correct password, the reply
+/// does not reveal whether the account exists or what state it is in.
 ///
 /// # Errors
-/// 535 5.7.13 for a suspended account, else 535 5.7.8.
+/// 535 5.7.13 for a suspended account, otherwise 535 5.7.8.
 pub fn login(client: &Client, password_ok: bool) -> Verdict {
     let reason = match &client.account {
         None => "no account has this username",
@@ -72,10 +73,11 @@ fn may_log_in(account: &Account, client: &Client) -> Verdict {
     Ok(())
 }
 
-/// The account of a session as it is declared at present; `None`: the client did not log in.
+/// Returns the current version of the session's account, or `None` if the client is not logged in.
 ///
 /// # Errors
-/// 421 4.7.0 if the client could not log in any more, or has a password that is no longer the account's. It comes again and hears why.
+/// 421 4.7.0 if the client could no longer log in or its credential was removed. The client learns
+/// the reason when it reconnects.
 pub(crate) fn current_account<'a>(
     catalog: &'a Catalog,
     client: &Client,
@@ -105,7 +107,7 @@ pub(crate) fn owns_sender(catalog: &Catalog, client: &Client, sender: &ReversePa
         return Ok(());
     };
     match sender {
-        // Reports of an application come from nobody; who wrote them stands in From.
+        // Applications send DSNs with the null sender. The From field is checked instead.
         ReversePath::Null => Ok(()),
         ReversePath::Mailbox(address) => owns(account, address, Reply::sender_not_owned()),
     }

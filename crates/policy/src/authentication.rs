@@ -1,25 +1,27 @@
-//! Whether mail is refused because it fails DMARC (RFC 9989): only where the author's domain and all recipients want that.
+//! DMARC enforcement (RFC 9989). Mail is rejected only if the author's domain and all recipients
+//! ask for it.
 
 use mail::{Mailbox, Reply};
 use resource::{Catalog, Verification};
 
 use crate::{Refusal, Verdict, feedback};
 
-/// What the recipients of one message say of verification, together.
+/// The combined verification modes of a message's recipients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VerificationModes {
-    /// Somebody wants the results.
+    /// At least one recipient wants verification.
     verifies: bool,
-    /// All inbound recipients enforce; `None`: there is none.
+    /// Whether all inbound recipients enforce DMARC. `None` if there are none.
     enforces: Option<bool>,
 }
 
 impl VerificationModes {
-    /// Counts a recipient that was accepted. Its mode is that of the RelayDomain that takes its mail: its domain's own, else the nearest
-    /// wildcard.
+    /// Adds an accepted recipient. Its mode comes from its domain's RelayDomain, or else the
+    /// nearest wildcard.
     ///
-    /// A recipient of no inbound domain has no say in a refusal, or every forger would name the postmaster too. Nor has a feedback
-    /// address, which anybody can make up, and whose mail is verified by the signature in the address.
+    /// Recipients outside inbound domains do not affect enforcement, or a forger could bypass it by
+    /// adding the postmaster. Neither do feedback addresses, which anyone can invent and which are
+    /// verified by the signature in the address.
     pub fn add(&mut self, catalog: &Catalog, recipient: &Mailbox) {
         if feedback(catalog, recipient).is_some() {
             return;
@@ -32,37 +34,39 @@ impl VerificationModes {
         }
     }
 
-    /// The message is to be verified.
+    /// Returns true if the message should be verified.
     pub fn verifies(self) -> bool {
         self.verifies
     }
 
-    /// There is an inbound recipient, and all of them enforce.
+    /// Returns true if there is an inbound recipient and all inbound recipients enforce DMARC.
     pub fn enforces(self) -> bool {
         self.enforces == Some(true)
     }
 }
 
-/// What DMARC asks for a message, after `sp`, `np`, `t` and `pct` (RFC 9989 section 5.3).
+/// The DMARC disposition of a message, after applying `sp`, `np`, `t` and `pct` (RFC 9989 section
+/// 5.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disposition<'a> {
-    /// Nothing: it passes, or there is no usable policy, or the policy is `none`.
+    /// No action: DMARC passes, there is no usable policy, or the policy is `none`.
     None,
     /// A name server did not answer.
     TempError,
-    /// It fails, and is to be treated as suspicious.
+    /// DMARC fails and the message should be treated as suspicious.
     Quarantine,
-    /// It fails, and is to be refused.
+    /// DMARC fails and the message should be rejected.
     Reject {
         /// The domain of From, as A-labels.
         domain: &'a str,
     },
 }
 
-/// End of content: the verdict on a message that was verified. What is accepted is marked by its Authentication-Results.
+/// Applies the DMARC disposition at the end of the content. Accepted mail carries the result in
+/// `Authentication-Results`.
 ///
-/// SMTP has one reply for all recipients. Where their modes differ the message is accepted for all: to return it later for some would send
-/// a report to an address that is probably forged.
+/// SMTP has one reply for all recipients. If their modes differ, the message is accepted for all,
+/// because a later bounce would probably go to a forged address.
 ///
 /// # Errors
 /// 550 5.7.1 (RFC 9989 section 7.2).

@@ -1,4 +1,4 @@
-//! Tokens of ServiceAccounts, with which pods log in without a password.
+//! Passwordless login for pods with ServiceAccount tokens.
 
 use std::sync::Arc;
 
@@ -8,16 +8,19 @@ use token::{Requirements, ServiceAccount};
 
 use crate::{Refusal, Verdict};
 
-/// Whom a token must be for: one that a pod has for the API server would let us act as the pod there.
+/// The required token audience. Accepting a pod's API server token would let us impersonate the
+/// pod.
 const AUDIENCE: &str = "postroad";
 
-/// Whether this is a token, and no password that somebody thought of. Clients that know no other way send it as one.
+/// Returns true if `password` looks like a JWT. Clients without OAuth support send their token as
+/// the password.
 pub fn is_token(password: &str) -> bool {
-    // How the JSON of its first part begins, in base64.
+    // `eyJ` is the base64 start of the JWT's JSON header.
     password.starts_with("eyJ") && password.matches('.').count() == 2
 }
 
-/// AUTH with a token: whose it is, at `now` in seconds since 1970. The username may be any that is no other account's.
+/// Returns the account that a bearer token authenticates at `now`, in Unix seconds. The username
+/// may be anything except another account's.
 ///
 /// # Errors
 /// 535 5.7.8.

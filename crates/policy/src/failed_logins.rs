@@ -1,33 +1,36 @@
-//! How long a client waits for the answer to a login that failed, so that nobody can try many passwords.
+//! Delays replies to failed logins to slow down password guessing.
 //!
-//! Only a wrong login waits: whoever knows the password gets in at once, whatever others do with the account's name. A session keeps
-//! its place meanwhile, so the limit of sessions bounds how many passwords a source can try side by side. The edge
-//! gives one name at most half of these places ([`FailedLogins::waiting`]), so that other accounts still get in.
+//! Only failures are delayed, so an attacker cannot lock out a client that has the password. A
+//! delayed session keeps its slot, so the session limit bounds parallel guesses per source. The
+//! edge gives one username at most half of those slots ([`FailedLogins::waiting`]), so other
+//! accounts can still log in.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use crate::RecentCache;
 
-/// After the first failure: a person who mistyped does not notice it.
+/// Delay after the first failure, too short for a person to notice.
 const DELAY_FIRST: Duration = Duration::from_millis(250);
-/// At most: below the patience of clients, which is half a minute where it is short.
+/// Maximum delay. Below the shortest client timeouts, about 30 seconds.
 const DELAY_MAX: Duration = Duration::from_secs(16);
-/// Names that one source may get wrong before it waits for their number: several applications behind one address.
+/// Distinct usernames that a source may fail with before their number adds a delay. Allows for
+/// several applications behind one address.
 const NAMES_FREE: u32 = 8;
 /// Failures are forgotten after this time without another one.
 const FORGET_AFTER: Duration = Duration::from_secs(600);
-/// Names and sources that are remembered: some 10 MiB.
+/// Maximum tracked username and source entries, about 10 MiB.
 const ENTRIES_MAX: usize = 50_000;
-/// Octets of a name that are remembered. Longer ones that begin alike count as one.
+/// Usernames are truncated to this many bytes for tracking.
 const NAME_BYTES_MAX: usize = 64;
 
 /// Counts failed logins.
 #[derive(Debug)]
 pub struct FailedLogins {
-    /// By source and name; without a name: how many names of a source failed.
+    /// Failure counts by source and username. The entry without a username counts the source's
+    /// distinct failed usernames.
     counts: RecentCache<(Option<IpAddr>, Option<Box<str>>), u32>,
-    /// By source and name: when the delayed answers are due.
+    /// Due times of delayed replies, by source and username.
     due: RecentCache<(Option<IpAddr>, Box<str>), Vec<Instant>>,
 }
 
@@ -41,7 +44,8 @@ impl Default for FailedLogins {
 }
 
 impl FailedLogins {
-    /// A login failed; gives how long its answer is to wait. `source`: whose failures are one; `None`: it is not known.
+    /// Records a failed login and returns how long to delay the reply. `source` is the client's
+    /// address, if known.
     pub fn add(&mut self, username: &str, source: Option<IpAddr>, now: Instant) -> Duration {
         let name = username_key(username);
         let failures = self
@@ -60,7 +64,7 @@ impl FailedLogins {
         wait
     }
 
-    /// How many sessions of this source wait for the answer to a failed login under this name.
+    /// Returns how many sessions from this source are waiting on a delayed reply for this username.
     pub fn waiting(&mut self, username: &str, source: Option<IpAddr>, now: Instant) -> usize {
         let due = self.due.get((source, username_key(username)), now);
         due.map_or(0, |due| due.iter().filter(|at| **at > now).count())
@@ -72,7 +76,7 @@ fn username_key(username: &str) -> Box<str> {
     name[..name.floor_char_boundary(NAME_BYTES_MAX)].into()
 }
 
-/// Twice as long each time.
+/// Returns the exponential backoff for a number of failures.
 fn delay(failures: u32) -> Duration {
     match failures.checked_sub(1) {
         Some(further) => DELAY_FIRST

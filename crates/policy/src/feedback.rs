@@ -1,4 +1,5 @@
-//! Late bounces and complaints, which anybody may bring. An edge has no key, so it goes by the shape of the address.
+//! Accepts late bounces and complaints from any client. An edge has no key to verify the address,
+//! so it checks only its format.
 
 use mail::Mailbox;
 use mail::feedback::is_feedback_address;
@@ -6,10 +7,11 @@ use resource::Catalog;
 
 use crate::Admission;
 
-/// Keeps this mail apart from the tenant's own in reports and webhooks.
+/// Mail class that separates feedback from the tenant's own mail in reporting and webhooks.
 const CLASS: &str = "feedback";
 
-/// RCPT: the admission of mail to a feedback address of a return path domain; `None` for any other recipient.
+/// RCPT: the admission of mail to a feedback address of a return path domain; `None` for any other
+/// recipient.
 ///
 /// It names no principal, so the mail is never signed.
 pub fn feedback(catalog: &Catalog, recipient: &Mailbox) -> Option<Admission> {

@@ -1,6 +1,6 @@
-//! Limits of an hour: messages and recipients of an account, or of all networks of a domain together.
+//! Hourly message and recipient limits, per account or for all networks of a domain together.
 //!
-//! A token bucket: the whole limit may be used at once, and comes back evenly over the hour.
+//! Uses a token bucket: the whole limit may be used at once and refills evenly over the hour.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,14 +13,15 @@ use crate::{Client, Refusal, Verdict, account};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// What somebody may send in an hour.
+/// The hourly sending limits of an account or a domain's networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Quota {
-    /// Who: `account ann@shop of team-a`, `networks of shop.example of team-a`.
+    /// The quota's owner, such as `account ann@shop of team-a` or `networks of shop.example of
+    /// team-a`.
     pub owner: Arc<str>,
-    /// Messages; `None`: any number.
+    /// Messages per hour, or `None` for no limit.
     pub messages: Option<u32>,
-    /// Recipients; `None`: any number.
+    /// Recipients per hour, or `None` for no limit.
     pub recipients: Option<u32>,
     /// Edge nodes that share the limits; at least one.
     pub edges: u32,
@@ -28,7 +29,8 @@ pub struct Quota {
 
 /// The limits that hold for mail from `sender`, if there are any.
 ///
-/// For the null sender without a login they depend on From: see [`crate::null_sender`] and [`network_quota`].
+/// For the null sender without a login they depend on From: see [`crate::null_sender`] and
+/// [`network_quota`].
 ///
 /// # Errors
 /// As [`crate::sender`], if the account has changed since the login.
@@ -71,13 +73,14 @@ impl Quota {
     }
 }
 
-/// What this edge accepted in the last hour. It has an equal share of each limit: a message counts once for every edge.
+/// Tracks this edge's quota usage. Each edge gets an equal share of a limit, so a message is
+/// weighted by the number of edges.
 #[derive(Debug, Default)]
 pub struct HourlyLimits {
     sent: HashMap<Arc<str>, Usage>,
 }
 
-/// What was sent and has not come back.
+/// Quota that was used and has not yet refilled.
 #[derive(Clone, Copy, Debug)]
 struct Usage {
     messages: f64,
@@ -94,7 +97,7 @@ impl Usage {
         }
     }
 
-    /// What is left of it at a later time.
+    /// Returns the usage that remains at `now` after refilling.
     fn at(self, quota: &Quota, now: Instant) -> Usage {
         let hours = now.saturating_duration_since(self.at).as_secs_f64() / HOUR.as_secs_f64();
         let left = |sent: f64, limit: Option<u32>| match limit {
@@ -110,14 +113,15 @@ impl Usage {
 }
 
 impl HourlyLimits {
-    /// Whether one more message to so many recipients may go.
+    /// Checks whether one more message with this many recipients is allowed.
     ///
     /// # Errors
     /// 451 4.7.1 with a text that names the limit.
     pub fn check(&self, quota: &Quota, recipients: usize, now: Instant) -> Verdict {
         let sent = self.sent(quota, now);
         let fits = |sent: f64, more: f64, limit: Option<u32>| {
-            // An unused share may be overdrawn, or a message that is larger than a share would never pass.
+            // An unused share may be overdrawn, or a message that is larger than a share would
+            // never pass.
             let weight = if sent > 0.0 { quota.edges } else { 1 };
             limit.is_none_or(|limit| sent + more * f64::from(weight) <= f64::from(limit))
         };
@@ -142,7 +146,7 @@ impl HourlyLimits {
         Ok(())
     }
 
-    /// The same, and counts the message if it may.
+    /// Checks the quota and charges the message if it is allowed.
     ///
     /// # Errors
     /// As [`HourlyLimits::check`].
@@ -153,7 +157,7 @@ impl HourlyLimits {
         sent.messages += edges;
         sent.recipients += recipients as f64 * edges;
         if !self.sent.contains_key(&quota.owner) {
-            // Even an overdrawn share is whole again after an hour for each edge.
+            // Even an overdrawn share has refilled after one hour per edge.
             let is_recent =
                 |sent: &Usage| now.saturating_duration_since(sent.at) < HOUR * quota.edges;
             self.sent.retain(|_, sent| is_recent(sent));
@@ -162,7 +166,7 @@ impl HourlyLimits {
         Ok(())
     }
 
-    /// A message that was counted was not taken after all.
+    /// Refunds a charged message that was not accepted after all.
     pub fn refund(&mut self, quota: &Quota, recipients: usize) {
         if let Some(sent) = self.sent.get_mut(&quota.owner) {
             let edges = f64::from(quota.edges);

@@ -1,22 +1,23 @@
-//! Who may do what: what an edge decides of a client and its mail, as pure functions.
+//! An edge node's policy decisions about clients and their mail, as pure functions.
 //!
-//! | stage | function | the question |
+//! | stage | function | decides |
 //! |---|---|---|
-//! | connect | [`connect`] | may the client talk to us, and may it relay without a login? |
-//! | AUTH | [`offer`], [`bearer()`], [`login`] | may clients log in here; whose token is it; may this account, now that it is known? |
-//! | MAIL | [`sender`] | may it send as this address? |
-//! | RCPT | [`feedback()`], [`recipient`], [`routing`], [`recipient_exists`] | is mail to this address taken, and who answers for it? |
-//! | end of content | [`content`], [`authentication()`], [`priority`] | may it write in the name of these authors; is it refused for failing DMARC; may its message go before others? |
-//! | between tenants | [`is_external_to`], [`proves_authors`], [`null_sender`] | whose client is it, and whose is mail without a sender? |
+//! | connect | [`connect`] | whether the client may connect, and may relay without a login |
+//! | AUTH | [`offer`], [`bearer()`], [`login`] | whether AUTH is offered, which account a token belongs to, and whether the account may log in |
+//! | MAIL | [`sender`] | whether the client may use the sender address |
+//! | RCPT | [`feedback()`], [`recipient`], [`routing`], [`recipient_exists`] | whether the recipient is accepted, and for which tenant |
+//! | end of content | [`content`], [`authentication()`], [`priority`] | whether the client may use the author addresses, DMARC enforcement, and message priority |
+//! | between tenants | [`is_external_to`], [`proves_authors`], [`null_sender`] | which tenant a client or null-sender mail belongs to |
 //!
-//! All of them have one shape: `fn(&Catalog, &Client, what came) -> Verdict<T>`, and leave out what they do not need. [`Client`] is all
-//! that is known of a session. A verdict is one of four: accept (`Ok`), with an [`Admission`] for each recipient; hold, which is an admission that says why; defer and refuse, which
-//! are a [`Refusal`] with a reply of 4yz or 5yz.
+//! Each has the form `fn(&Catalog, &Client, input) -> Verdict<T>`, minus unused arguments.
+//! [`Client`] holds the session state. A verdict accepts (`Ok`, with an [`Admission`] per
+//! recipient), holds (an admission with a hold reason), or defers or rejects (a [`Refusal`] with a
+//! 4xx or 5xx reply).
 //!
-//! A further rule is a function of this shape in a file of its own, and a line with `?` in
-//! the function of its stage below. What it must know comes in as an argument: the driver asks DNS and the clock. What remembers
-//! something between sessions is a value with a method of the same shape and the time as an argument, as [`HourlyLimits`] and
-//! [`FailedLogins`].
+//! To add a rule, write a function of this form in its own file and call it with `?` from its
+//! stage's function. Pass in everything it needs: the caller queries DNS and the clock. State that
+//! spans sessions goes in a type whose methods take the time as an argument, like [`HourlyLimits`]
+//! and [`FailedLogins`].
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -50,21 +51,22 @@ pub use relay::{Recipient, may_relay, recipient, recipient_exists, routing};
 pub use tenants::{is_external_to, null_sender, proves_authors, readmit};
 pub use verdict::{Admission, Refusal, Verdict};
 
-/// What is known of who is at the other end of a session.
+/// The state of an SMTP client that policy decisions depend on.
 #[derive(Clone, Debug)]
 pub struct Client {
-    /// Where it came in, as that was declared.
+    /// Settings of the listener that the client connected to.
     pub listener: Arc<ListenerSettings>,
-    /// Its own address; `None`: it is hidden behind somebody else's, and no network permits the client anything.
+    /// The client's own address. `None` if a proxy hides it, in which case no network rule matches.
     pub address: Option<IpAddr>,
     /// The connection is under TLS.
     pub tls: bool,
-    /// The account that it logged in to, or is about to, as it was declared then ([`Account::logged_in_with`]).
+    /// The account as it was at login ([`Account::logged_in_with`]), or the account now being
+    /// authenticated.
     pub account: Option<Arc<Account>>,
 }
 
-/// A client connected; `None` as catalog: no configuration has come yet. True: it may relay, or is about to log in, so its mistakes of form
-/// are put right.
+/// Checks a new connection. `catalog` is `None` until the first config arrives. Returns true if the
+/// client may relay or is expected to log in, so its syntax errors are tolerated.
 ///
 /// # Errors
 /// 421 4.3.2 while there is no configuration.
@@ -77,24 +79,25 @@ pub fn connect(catalog: Option<&Catalog>, client: &Client) -> Verdict<bool> {
     Ok(logs_in || submits(catalog, client))
 }
 
-/// Whether what a client sends is a submission (RFC 6409), so that its header is put in order: it logged in, or may relay from where it is.
+/// Returns true if the client is logged in or may relay from its network. Its mail is then a
+/// submission (RFC 6409) and gets its header repaired.
 pub fn submits(catalog: &Catalog, client: &Client) -> bool {
     let own = client.address;
     client.account.is_some() || own.is_some_and(|own| catalog.has_principal(own))
 }
 
-/// MAIL.
+/// Checks the MAIL FROM address.
 ///
 /// # Errors
-/// 553 5.7.1 for an address that is none of the account's.
+/// 553 5.7.1 if the account may not use the address.
 pub fn sender(catalog: &Catalog, client: &Client, sender: &ReversePath) -> Verdict {
     account::owns_sender(catalog, client, sender)
 }
 
-/// All content came.
+/// Checks the message's authors at the end of the content.
 ///
 /// # Errors
-/// 550 5.7.1 for an author who is none of the account's.
+/// 550 5.7.1 if the account may not use an author address.
 pub fn content(
     catalog: &Catalog,
     client: &Client,
@@ -103,10 +106,12 @@ pub fn content(
     account::owns_authors(catalog, client, authors)
 }
 
-/// The priority of a message for which MAIL `requested` with MT-PRIORITY; `admissions`: one a recipient.
+/// Returns the effective priority for the MT-PRIORITY value `requested`. `admissions` has one entry
+/// per recipient.
 ///
-/// Anybody may let other mail go first. More than 0 is for submitters (RFC 6710 section 4.1), and only among their own tenant's mail. A
-/// message has one priority, so a single recipient without a principal lowers it for all.
+/// Any client may lower the priority. Only submitters may exceed 0 (RFC 6710 section 4.1), and only
+/// for their own tenant's mail. A message has one priority, so a single recipient without a
+/// principal lowers it for all.
 pub fn priority(requested: i8, admissions: &[Admission]) -> i8 {
     let is_own = |admission: &Admission| admission.principal.is_some();
     match requested <= 0 || admissions.iter().all(is_own) {

@@ -1,15 +1,16 @@
-//! What was seen last, in bounded memory.
+//! A bounded cache of recently used entries.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::time::{Duration, Instant};
 
-/// Values by key, each kept for a time after its last use. Where there are too many, those that were not used for longest go first.
+/// A map whose entries expire some time after their last use. When it is full, the least recently
+/// used entries are evicted first.
 #[derive(Debug)]
 pub struct RecentCache<K, V> {
-    /// Used since the last turn.
+    /// Entries used since the last rotation.
     young: HashMap<K, V>,
-    /// Used between the last turn and the one before.
+    /// Entries last used in the previous generation.
     old: HashMap<K, V>,
     rotated_at: Option<Instant>,
     ttl: Duration,
@@ -17,7 +18,8 @@ pub struct RecentCache<K, V> {
 }
 
 impl<K: Hash + Eq, V: Default> RecentCache<K, V> {
-    /// Keeps a value that nobody uses for `ttl` at least, and twice that at most; fewer than `entries_max` values at once.
+    /// Creates a cache that keeps unused entries for between `ttl` and twice `ttl`, and holds fewer
+    /// than `entries_max` entries.
     pub fn new(ttl: Duration, entries_max: usize) -> RecentCache<K, V> {
         RecentCache {
             young: HashMap::new(),
@@ -28,7 +30,7 @@ impl<K: Hash + Eq, V: Default> RecentCache<K, V> {
         }
     }
 
-    /// The value of a key if it is kept, which is a use of it.
+    /// Returns the value for `key`, if cached, and marks it as used.
     pub fn get(&mut self, key: K, now: Instant) -> Option<&mut V> {
         self.rotate(now);
         if let Some(value) = self.old.remove(&key) {
@@ -37,7 +39,7 @@ impl<K: Hash + Eq, V: Default> RecentCache<K, V> {
         self.young.get_mut(&key)
     }
 
-    /// The same, which begins with its default.
+    /// Like `get`, but inserts the default value if `key` is missing.
     pub fn get_or_default(&mut self, key: K, now: Instant) -> &mut V {
         self.rotate(now);
         let former = self.old.remove(&key);
@@ -51,7 +53,7 @@ impl<K: Hash + Eq, V: Default> RecentCache<K, V> {
             self.old = std::mem::take(&mut self.young);
             self.rotated_at = Some(now);
         }
-        // Nothing happened for so long that what was young is too old.
+        // After a long idle period, both generations have expired.
         if since >= 2 * self.ttl {
             self.old.clear();
         }

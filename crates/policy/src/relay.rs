@@ -1,4 +1,4 @@
-//! Who may relay what: the decision of one RCPT.
+//! The relay decision for one RCPT command.
 
 use std::sync::Arc;
 
@@ -7,35 +7,39 @@ use resource::{Catalog, Recipients, Target};
 
 use crate::{Admission, Client, Refusal, Verdict, account};
 
-/// One RCPT, with what the transaction knows so far.
+/// The inputs to the decision on one RCPT command.
 #[derive(Clone, Copy, Debug)]
 pub struct Recipient<'a> {
-    /// The domain of MAIL FROM (lower-case A-label, or a literal with its brackets); `None`: the null path.
+    /// The domain of MAIL FROM (lower-case A-label, or a literal with its brackets); `None`: the
+    /// null path.
     pub sender: Option<&'a str>,
     /// Where the recipient's mail goes.
     pub destination: &'a Destination,
-    /// That is where our own postmaster's mail goes.
+    /// The destination is that of the relay's configured postmaster.
     pub postmaster: bool,
-    /// What an earlier RCPT of this transaction set, while the queue keeps one tenant and class a message.
+    /// The first recipient's admission, if the queue format allows only one tenant and class per
+    /// message.
     pub admitted: Option<&'a Admission>,
 }
 
-/// Who answers for what a client sends: its account, or the network that may send from the sender's domain.
+/// The account or permitted network responsible for a client's mail.
 struct Owner<'a> {
     tenant: &'a Arc<str>,
     class: &'a Arc<str>,
     name: &'a Arc<str>,
 }
 
-/// RCPT: whether mail to a recipient is taken, and on whose account.
+/// Decides whether a recipient is accepted, and for which tenant.
 ///
-/// First match: (1) the recipient's domain is inbound, or its address was declared for our postmaster, who must be reachable
-/// by anybody (RFC 5321 section 4.5.1); (2) the client has logged in, and [`crate::sender`] let it send; (3) without a login, it is in a
-/// network that may send from the domain of MAIL FROM, or from any if that is null; (4) 550 5.7.1.
+/// The first match applies: (1) the recipient's domain is inbound, or the address is our
+/// postmaster's, which anyone must be able to reach (RFC 5321 section 4.5.1); (2) the client is
+/// logged in and passed [`crate::sender`]; (3) the client is not logged in but its network may send
+/// from the MAIL FROM domain, or from any domain for the null sender; (4) 550 5.7.1.
 ///
 /// # Errors
-/// Every refusal is policy, none is an error of ours: 550 5.7.1 for mail that is nobody's. While a new stored format is not in force,
-/// 452 4.5.3 for a recipient of another tenant or class (RFC 5321 section 4.5.3.1.10 makes the client send it again; some do not).
+/// All errors are policy rejections: 550 5.7.1 if relaying is denied. With an older stored format,
+/// 452 4.5.3 for a recipient of another tenant or class (RFC 5321 section 4.5.3.1.10 tells the
+/// client to resend; some do not).
 pub fn recipient(
     catalog: &Catalog,
     client: &Client,
@@ -72,7 +76,7 @@ pub fn recipient(
                 ),
             ))
         }
-        // The first RCPT speaks for the transaction, also in the log.
+        // The first recipient's admission applies to the whole transaction, including in the log.
         Some(first) => Ok(first.clone()),
         None => Ok(admission),
     }
@@ -116,7 +120,8 @@ pub fn routing(recipient: &Mailbox, admission: &Admission) -> Verdict {
     Ok(())
 }
 
-/// Refuses an address that its domain, which is ours, does not have; gives the servers that know, where they are to be asked.
+/// Checks that a recipient in an inbound domain exists. Returns the servers to query if the domain
+/// uses call-forward verification.
 ///
 /// # Errors
 /// 550 5.1.1.
@@ -134,7 +139,7 @@ pub fn recipient_exists(catalog: &Catalog, recipient: &Mailbox) -> Verdict<Optio
     Ok(uses_call_forward.then(|| inbound.targets.clone()))
 }
 
-/// Neither is the recipient's domain ours, nor may the client send from the sender's.
+/// Builds the "relaying denied" rejection.
 fn denied(catalog: &Catalog, client: &Client, sender: Option<&str>) -> Refusal {
     let reason = match (client.address, sender) {
         (None, _) => {

@@ -1,4 +1,4 @@
-//! Decisions between tenants: whose client it is, and whose mail without a sender is.
+//! Decides which tenant a client or a null-sender message belongs to.
 
 use std::net::IpAddr;
 
@@ -8,8 +8,8 @@ use resource::{Catalog, EVERY_DOMAIN, Principal};
 
 use crate::{Admission, Client};
 
-/// Whether a client that sends from the domain `sender` is a stranger to a tenant, even if another
-/// tenant lets it relay.
+/// Returns true if a client sending from the domain `sender` does not belong to `tenant`, even if
+/// another tenant lets it relay.
 pub fn is_external_to(
     catalog: &Catalog,
     client: &Client,
@@ -51,10 +51,10 @@ pub fn proves_authors(catalog: &Catalog, client: &Client, authors: &Authors) -> 
     })
 }
 
-/// Who answers for mail with the null sender from a client that has not logged in.
+/// Returns the principal responsible for null-sender mail from a client that is not logged in.
 ///
-/// Tenants may share a network, so From decides: its domain, or the nearest one above it, since
-/// bounces come from `MAILER-DAEMON@host.shop.example`. Otherwise the most specific network does.
+/// Tenants may share a network, so the From domain decides, or its nearest parent, since bounces
+/// come from `MAILER-DAEMON@host.shop.example`. Otherwise the most specific network decides.
 pub fn null_sender<'a>(
     catalog: &'a Catalog,
     client: &Client,
@@ -68,7 +68,7 @@ pub fn null_sender<'a>(
         .or_else(|| catalog.outbound_for(address, None))
 }
 
-/// Who lets this address send from the domain, or else from the nearest domain above it.
+/// Returns the principal that lets `address` send from `domain` or its nearest parent domain.
 fn nearest_sender<'a>(
     catalog: &'a Catalog,
     address: IpAddr,

@@ -1,4 +1,4 @@
-//! What all tests share: two tenants, clients in and outside of their networks, and an account.
+//! Shared test fixtures: two tenants, clients inside and outside their networks, and an account.
 
 use std::time::Instant;
 
@@ -31,7 +31,7 @@ metadata: {name: bank, namespace: team-b}
 spec: {domain: bank.example, inbound: {}}
 ";
 
-/// An account of the first tenant; `more` ends its spec.
+/// Returns a catalog with an account for the first tenant. `more` is appended to its spec.
 fn with_account(password: &str, more: &str) -> Catalog {
     let verifier = Verifier::from_password(password, [1; sasl::SALT_BYTES]);
     let text = format!(
@@ -79,7 +79,7 @@ fn from(address: Option<&str>) -> Client {
     }
 }
 
-/// One that did, from outside of all networks.
+/// Returns a logged-in client outside all permitted networks.
 fn logged_in(catalog: &Catalog) -> Client {
     let mut client = from(Some("192.0.2.1"));
     client.account = catalog.account("Ann@team-a").cloned();
@@ -95,7 +95,7 @@ fn reply_text<T: std::fmt::Debug>(verdict: Verdict<T>) -> String {
     verdict.map_or_else(|refusal| refusal.reply().to_string(), |_| "yes".into())
 }
 
-/// One RCPT without another before it.
+/// Evaluates the first RCPT of a transaction.
 fn rcpt(catalog: &Catalog, client: &Client, sender: Option<&str>, to: &str) -> Verdict<Admission> {
     let question = Recipient {
         sender,

@@ -1,25 +1,26 @@
-//! What a stage decides.
+//! The result types of policy checks.
 
 use std::sync::Arc;
 
 use mail::{Mailbox, Reply};
 
-/// Tenant and class of mail that is nobody's but the relay's own.
+/// Tenant and class for the relay's own mail.
 const DEFAULT: &str = "default";
 
-/// What a stage decides: accept, on these terms, or refuse or defer.
+/// The result of a policy check: accept with `T`, or reject or defer.
 pub type Verdict<T = ()> = Result<T, Refusal>;
 
-/// On whose account mail to a recipient is taken.
+/// The tenant, class and principal under which a recipient is accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Admission {
-    /// Who answers for the mail.
+    /// The tenant responsible for the mail.
     pub tenant: Arc<str>,
-    /// What delivery pools choose by.
+    /// The mail class, which delivery pools select by.
     pub class: Arc<str>,
-    /// The account or network whose mail it is; `None`: mail of anybody for an inbound domain. Only a principal's mail is signed.
+    /// The account or network that submitted the mail, or `None` for anonymous inbound mail. Only
+    /// mail with a principal is signed.
     pub principal: Option<Arc<str>>,
-    /// It is taken and stays in the queue for a person to look at, for this reason.
+    /// If set, the reason for holding the mail in the queue for manual review.
     pub hold: Option<Arc<str>>,
 }
 
@@ -34,19 +35,19 @@ impl Default for Admission {
     }
 }
 
-/// Why something is not taken: for good, or for now if the reply is one of 4yz.
+/// A policy rejection: permanent, or temporary if the reply is 4xx.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// Codes and text for anybody.
+    /// The generic reply, safe to send to any client.
     pub reply: Reply,
-    /// The reason, for the log and for clients that we know.
+    /// The detailed reason, for the log and for trusted clients.
     pub reason: String,
-    /// The client has logged in or is in a declared network, so it may hear the reason.
+    /// The client is logged in or in a permitted network, so it may see the reason.
     pub reveal_reason: bool,
 }
 
 impl Refusal {
-    /// For anybody the reply alone.
+    /// Creates a rejection whose reason is only logged.
     pub fn new(reply: Reply, reason: impl Into<String>) -> Refusal {
         Refusal {
             reply,
@@ -55,13 +56,13 @@ impl Refusal {
         }
     }
 
-    /// The reply says it all.
+    /// Creates a rejection whose reason is the reply's text.
     pub fn from_reply(reply: Reply) -> Refusal {
         let reason = reply.text.clone();
         Refusal::new(reply, reason)
     }
 
-    /// For a client that may hear the reason.
+    /// Creates a rejection whose reason is also sent to the client.
     pub fn with_visible_reason(reply: Reply, reason: impl Into<String>) -> Refusal {
         Refusal {
             reveal_reason: true,
@@ -69,12 +70,12 @@ impl Refusal {
         }
     }
 
-    /// The message has as many recipients, or as many octets of addresses, as one can have.
+    /// Creates the rejection for too many recipients, or too many bytes of addresses.
     pub fn too_many_recipients() -> Refusal {
         Refusal::from_reply(Reply::too_many_recipients())
     }
 
-    /// What the client hears: why, where it may know.
+    /// Returns the reply for the client, with the reason if the client may see it.
     pub fn reply(&self) -> Reply {
         match self.reveal_reason {
             true => self.reply.clone().with_text(self.reason.clone()),
@@ -82,7 +83,7 @@ impl Refusal {
         }
     }
 
-    /// The same about one recipient.
+    /// Like `reply`, but prefixes the text with the recipient.
     pub fn reply_for(&self, recipient: &Mailbox) -> Reply {
         let reply = self.reply();
         let text = format!("<{recipient}>: {}", reply.text);

@@ -1,5 +1,5 @@
-//! What is declared, and where it comes from: a directory (`-f`), or the queue. From there it comes as documents: they become
-//! what a node asks, and each revision is acknowledged once it is in effect.
+//! Watches a node's config, from a directory (`-f`) or from the queue. Documents from the queue are
+//! compiled into the node's catalog, and each revision is acknowledged once it is in effect.
 
 mod credentials;
 mod directory;
@@ -32,33 +32,34 @@ use sinks::SealedSinks;
 pub use directory::report as report_files;
 pub use keys::read_sealing_keys;
 
-/// What is declared, as it changes; `None`: nothing has come yet.
+/// Receiver for the current catalog. `None` until the first config arrives.
 pub type CatalogReceiver = watch::Receiver<Option<Arc<Catalog>>>;
 
-/// The DKIM keys, as they change.
+/// Receiver for the current DKIM keys.
 pub type SigningKeys = watch::Receiver<Arc<delivery::SigningKeys>>;
 
-/// With what smart hosts are logged in to, as it changes.
+/// Receiver for the current smart host credentials.
 pub type Credentials = watch::Receiver<Arc<delivery::Credentials>>;
 
-/// Keys that do not open are tried again so often: the sealing key may come later than what it sealed.
+/// Interval between attempts to unseal keys, because a sealing key may arrive after the data that
+/// it sealed.
 const UNSEAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What a node follows.
+/// Receivers for a node's config, DKIM keys and credentials.
 pub struct ConfigReceivers {
-    /// What its catalog says.
+    /// The catalog.
     pub declared: CatalogReceiver,
-    /// What delivery nodes sign with.
+    /// The DKIM keys with which delivery nodes sign.
     pub keys: SigningKeys,
-    /// What they log in with.
+    /// The credentials with which delivery nodes log in to smart hosts.
     pub credentials: Credentials,
 }
 
-/// What is declared in a directory, or without one in the queue. `pool`: a directory with the node's own pool. `seal`: sealing
-/// keys, for a delivery node.
+/// Watches the config in the directory `files`, or else in the queue. `pool` is a directory with
+/// the node's own pool. `seal` is a delivery node's sealing key directory.
 ///
 /// # Errors
-/// A directory cannot be used.
+/// A directory is unusable.
 pub async fn follow(
     files: Option<&Path>,
     pool: Option<&Path>,
@@ -78,8 +79,8 @@ pub async fn follow(
     Ok(follow_files(dir, files, queue, role, stop).await)
 }
 
-/// What a directory declares, with the keys beside it for a delivery node. The queue is told, so that who declares something there
-/// hears that it does not count here.
+/// Watches a directory's config, and its DKIM keys on a delivery node. Reports this to the queue,
+/// so that anyone applying config there is warned that this node ignores it.
 pub async fn follow_files(
     dir: &Path,
     files: Files,
@@ -89,7 +90,7 @@ pub async fn follow_files(
 ) -> ConfigReceivers {
     let report = report_files(files.clone(), queue.clone(), role);
     tokio::spawn(stop.clone().run_until_cancelled_owned(report));
-    // `postroad account` waits for the nodes at which applications log in.
+    // `postroad account` waits for the edge nodes, where applications log in.
     if role == proto::Role::Edge {
         let server = socket::Server::bind(files.clone()).await;
         tokio::spawn(stop.clone().run_until_cancelled_owned(server.run()));
@@ -109,14 +110,14 @@ pub async fn follow_files(
     }
 }
 
-/// The resources of a directory as they change.
+/// Watches the resources in a directory.
 pub async fn watch_files(dir: &Path, stop: &CancellationToken) -> Result<Files, Failure> {
     crate::resource_dir::watch_dir(dir.into(), stop.clone())
         .await
         .map_err(Failure::failed)
 }
 
-/// What is declared in the queue; `pool`: what the node's own pool says.
+/// Watches the config in the queue. `pool` supplies the node's own pool settings.
 pub fn follow_queue(
     queue: &QueueClient,
     pool: Option<Files>,
@@ -190,7 +191,8 @@ impl ConfigWatcher {
         }
     }
 
-    /// Builds the catalog and opens what is sealed; returns the documents that cannot be used, with the reasons.
+    /// Builds and publishes the catalog and unseals the secrets. Returns the unusable documents
+    /// with the reasons.
     fn publish(&mut self) -> BTreeMap<String, String> {
         let base = self.pool.as_mut().and_then(|pool| {
             pool.status.mark_unchanged();
@@ -208,12 +210,13 @@ impl ConfigWatcher {
             let (signing, faults) =
                 keys.open(&self.received.documents, &catalog, view.cluster_id());
             rejected.extend(faults);
-            // Keys first: mail of a new domain must not go unsigned for want of a moment.
+            // Publish the keys before the catalog, so that a new domain's mail is never briefly
+            // unsigned.
             self.keys_tx.send_replace(Arc::new(signing));
         }
         if let Some(sealed) = &mut self.credentials {
             let view = self.queue.view();
-            // Passwords may lie beside the pool that names them.
+            // Passwords may be stored next to the pool that references them.
             let own = self
                 .pool
                 .as_ref()
@@ -222,7 +225,8 @@ impl ConfigWatcher {
             let documents = &self.received.documents;
             let (credentials, faults) = sealed.open(documents, view.cluster_id(), own);
             rejected.extend(faults);
-            // The same: a smart host would refuse who does not log in.
+            // Also before the catalog, because a smart host would reject a client that does not log
+            // in.
             self.credentials_tx.send_replace(Arc::new(credentials));
         }
         self.catalog_tx.send_replace(Some(catalog));
@@ -263,14 +267,16 @@ impl ConfigWatcher {
     }
 }
 
-/// What queue nodes write for themselves changes often, and nothing that is declared.
+/// Returns whether the update changes declared config. The queue nodes' internal documents change
+/// often and do not count.
 fn changes_declared_config(news: &ConfigUpdate) -> bool {
     let upserts = news.upserts.iter().map(|document| &document.key);
     let mut all = upserts.chain(&news.deletes);
     news.is_snapshot || all.any(|key| !is_queue_internal(key))
 }
 
-/// Until a pool's resources change; without any, or when nobody tells any more: for ever.
+/// Waits until the pool's resources change. Never completes if there is no pool or its watcher has
+/// stopped.
 async fn changed(pool: &mut Option<Files>) {
     if let Some(pool) = pool
         && pool.status.changed().await.is_ok()
@@ -280,18 +286,19 @@ async fn changed(pool: &mut Option<Files>) {
     std::future::pending().await
 }
 
-/// The documents that came, those that cannot be used too: what is wrong with them may go away with another document.
+/// The received config documents. Unusable ones are kept, because another document's change may
+/// make them valid.
 #[derive(Default)]
 struct ReceivedConfig {
     documents: Documents,
-    /// Bodies and faults of those that were refused.
+    /// The bodies and errors of rejected documents.
     refused: BTreeMap<DocumentKey, (Bytes, String)>,
-    /// Of kinds that this program does not know.
+    /// Errors for documents of kinds unknown to this version.
     unknown: BTreeMap<String, String>,
-    /// All of some revision came.
+    /// Whether a complete revision has been received.
     is_complete: bool,
     revision: u64,
-    /// What was logged.
+    /// The rejections that have already been logged.
     logged_rejections: BTreeMap<String, String>,
 }
 
@@ -307,7 +314,7 @@ impl ReceivedConfig {
         let declared = news.upserts.into_iter();
         for document in declared.filter(|document| !is_queue_internal(&document.key)) {
             match document.key.parse::<DocumentKey>() {
-                // A body out of a frame would keep all of the frame.
+                // Copy the body, because a slice would keep the whole frame alive.
                 Ok(key) => drop(upserts.insert(key, Bytes::copy_from_slice(&document.body))),
                 Err(fault) => drop(self.unknown.insert(document.key, fault)),
             }
@@ -348,7 +355,7 @@ mod tests {
     use super::*;
     use proto::v1::ConfigDocument;
 
-    /// The documents of one RelayDomain.
+    /// Returns the document of one RelayDomain.
     fn domain(name: &str, domain: &str) -> ConfigDocument {
         let text = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\nspec: {{domain: {domain}, inbound: {{}}}}\n"

@@ -1,14 +1,14 @@
-//! Metrics of every process: `/metrics` and `docs/reference/metrics.md` show these texts. A test holds every metric that the crate uses
-//! against this file.
+//! Metrics of every process. `/metrics` and `docs/reference/metrics.md` show these texts. A test
+//! checks that every metric used by the crate is listed here.
 
-/// Name, labels with the values that they take where those are few, and meaning.
+/// A metric's name, labels (with their values, if there are few) and description.
 pub type Metric = (
     &'static str,
     &'static [(&'static str, &'static str)],
     &'static str,
 );
 
-/// Go up and down.
+/// Process-wide gauges.
 pub const GAUGES: &[Metric] = &[
     (
         "postroad_build_info",
@@ -43,14 +43,15 @@ pub const GAUGES: &[Metric] = &[
     ),
 ];
 
-/// A counter with fractions, which the recorder's counters cannot hold: `telemetry::render` writes it.
+/// A fractional counter, which the recorder cannot represent. `telemetry::render` writes it.
 pub const CPU_SECONDS: Metric = (
     "process_cpu_seconds_total",
     &[],
     "Processor time that the process has used.",
 );
 
-/// Gauges of any role that are also served under an older name: name, older name. Prometheus reserves `_count` for histograms.
+/// Gauges of any role that are also served under an older name: name, older name. Prometheus
+/// reserves `_count` for histograms.
 pub const OLDER_NAMES: &[(&str, &str)] = &[
     (
         "postroad_certificates_flawed",
@@ -83,7 +84,7 @@ pub const OLDER_NAMES: &[(&str, &str)] = &[
     ),
 ];
 
-/// Tells the recorder that is installed.
+/// Registers the metric descriptions with the installed recorder.
 pub fn describe_metrics() {
     for (name, _, meaning) in GAUGES {
         metrics::describe_gauge!(*name, *meaning);

@@ -1,4 +1,5 @@
-//! `postroad doctor`: the DNS records of a domain and of the relay's addresses, judged by the crate `doctor`.
+//! `postroad doctor`: checks the DNS records of a domain and of the relay's addresses, using the
+//! `doctor` crate.
 
 mod message;
 mod shown;
@@ -12,10 +13,11 @@ use crate::failure::Failure;
 pub use crate::settings::Doctor as Args;
 use crate::settings::Output;
 
-/// Examines, and prints what it finds.
+/// Runs the checks and prints the findings.
 ///
 /// # Errors
-/// Code 1 when a check fails, else 3 when one got no answer; 2 for a name that is not valid.
+/// Exit code 1 if a check fails, otherwise 3 if a lookup got no response. Exit code 2 for an
+/// invalid name.
 pub async fn run(args: Args) -> Result<(), Failure> {
     if let Some(path) = &args.message {
         return message::run(path, &args).await;

@@ -1,27 +1,27 @@
-//! The exit codes of the program: `docs/reference/commands.md` is printed from this file.
+//! The program's exit codes. `docs/reference/commands.md` is generated from this file.
 
 /// A code, its meaning, and what to do.
 type Code = (u8, &'static str, &'static str);
 
-/// The end that was asked for.
+/// Success, or an orderly shutdown on request.
 pub const DONE: Code = (
     0,
     "The command did what it should, also where nothing matched. A node was told to stop, and ended in order.",
     "Nothing.",
 );
-/// It was tried and did not work.
+/// The operation was attempted and failed.
 pub const FAILED: Code = (
     1,
     "The command failed, or `trace`, `why` or `queue show` does not find the message, or `doctor` finds a fault, or a change is not in effect. A node could not start, or could not go on.",
     "Read the last line on standard error: it says what failed and what to do.",
 );
-/// As for errors that clap finds.
+/// Invalid usage. The same code as for clap's errors.
 pub const USAGE: Code = (
     2,
     "The command line is wrong, or a confirmation is needed and nobody can be asked. Nothing was done.",
     "Correct the command as the message says; in a script add `--yes`.",
 );
-/// Nothing is known.
+/// A server is unreachable, so the outcome is unknown.
 pub const UNREACHABLE: Code = (
     3,
     "The queue, the server of `send`, or a name server that `doctor` asks, cannot be reached, or `up` is not running.",

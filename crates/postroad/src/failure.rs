@@ -1,4 +1,4 @@
-//! How the program ends when something went wrong: a text for a person and a code for a script.
+//! The program's top-level error: a message for the user and an exit code.
 
 use std::fmt;
 use std::process::ExitCode;
@@ -7,19 +7,19 @@ use proto::CallError;
 
 use crate::exit_code;
 
-/// The advice for a queue that does not answer. The kubectl plugin replaces it with its own.
+/// The advice for an unreachable queue. The kubectl plugin replaces it with its own.
 pub const CHECK_CONNECTION: &str = "is it running, and do --queue and --pki name it?";
 
-/// Why the program ends with another code than 0.
+/// The reason for a nonzero exit code.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// It was tried and did not work.
+    /// The operation was attempted and failed.
     Failed(String),
-    /// The caller lacks a right.
+    /// The caller lacks permission.
     Forbidden(String),
-    /// The command makes no sense as it was given.
+    /// The command line is invalid.
     Usage(String),
-    /// The queue or a server cannot be reached, so nothing is known.
+    /// The queue or a server is unreachable, so the outcome is unknown.
     Unreachable(String),
 }
 
@@ -34,12 +34,12 @@ impl Failure {
         ExitCode::from(code)
     }
 
-    /// Something failed, with its chain of causes.
+    /// Creates a `Failed` from an error's text.
     pub fn failed(error: impl fmt::Display) -> Failure {
         Failure::Failed(error.to_string())
     }
 
-    /// The command makes no sense.
+    /// Creates a usage error.
     pub fn usage(error: impl fmt::Display) -> Failure {
         Failure::Usage(error.to_string())
     }

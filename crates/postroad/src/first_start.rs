@@ -32,22 +32,23 @@ use crate::private;
 pub use dev::{find, open_dev};
 pub use running::is_stopped;
 
-/// Shards of an `up`: one machine has nothing to spread, and a few keep its cores busy.
+/// Number of shards of an `up`. One machine needs no distribution, and a few shards keep its cores
+/// busy.
 const SHARDS: u32 = 4;
-/// Ports are drawn from here: below those that Linux gives to outgoing connections (32768 and up), so that a restart
-/// finds them free again.
+/// Range for randomly chosen ports. It lies below Linux's ephemeral ports (32768 and up), so that
+/// they are still free after a restart.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
-/// Draws before it is said that there is no free port.
+/// Maximum attempts to find a free port.
 const PORT_ATTEMPTS_MAX: usize = 200;
 
-/// What was decided at the first start.
+/// The cluster layout chosen at the first start.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Installation {
     /// UUID of the cluster.
     pub cluster_id: String,
-    /// Its shards.
+    /// The number of shards.
     pub shards: u32,
-    /// Its queue nodes.
+    /// The queue nodes.
     pub nodes: Vec<Node>,
 }
 
@@ -58,26 +59,26 @@ pub struct Node {
     pub node: u32,
     /// Port for the other replicas.
     pub peer_port: u16,
-    /// Port for edge, delivery and people.
+    /// Port for edge nodes, delivery nodes and admin commands.
     pub client_port: u16,
 }
 
 impl Node {
-    /// Where the other replicas connect.
+    /// Returns the address for the other replicas.
     pub fn peer(&self) -> String {
         format!("127.0.0.1:{}", self.peer_port)
     }
 
-    /// Where everybody else connects.
+    /// Returns the address for clients.
     pub fn client(&self) -> String {
         format!("127.0.0.1:{}", self.client_port)
     }
 }
 
-/// The data directory, ours while this lives.
+/// An open data directory, locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
-    /// What it holds.
+    /// The cluster layout stored in the directory.
     pub installation: Installation,
     dir: PathBuf,
     _lock: File,
@@ -94,22 +95,22 @@ impl DataDir {
         self.dir.join("delivery")
     }
 
-    /// Sealing keys.
+    /// Returns the directory of the sealing keys.
     pub fn seal_dir(&self) -> PathBuf {
         seal_dir(&self.dir)
     }
 
-    /// The certificate for SMTP clients.
+    /// Returns the directory of the certificate for SMTP clients.
     pub fn tls_dir(&self) -> PathBuf {
         tls_dir(&self.dir)
     }
 
-    /// Certificates of `edge`, `delivery`, `admin` or `queue-N`.
+    /// Returns the certificate directory of `edge`, `delivery`, `admin` or `queue-N`.
     pub fn pki_dir(&self, name: &str) -> PathBuf {
         pki_dir(&self.dir, name)
     }
 
-    /// Renews certificates from now on. Call it inside of a runtime.
+    /// Spawns the certificate renewal task. Must be called within a Tokio runtime.
     pub fn spawn_certificate_renewal(&self) {
         let (dir, every) = (self.dir.clone(), certificates::RENEWAL_CHECK_INTERVAL);
         tokio::spawn(certificates::renew_periodically(
@@ -120,12 +121,13 @@ impl DataDir {
     }
 }
 
-/// Certificates of `edge`, `delivery`, `admin` or `queue-N` in the data directory of an `up`.
+/// Returns the certificate directory of `edge`, `delivery`, `admin` or `queue-N` in the data
+/// directory of an `up`.
 pub fn pki_dir(data: &Path, name: &str) -> PathBuf {
     data.join("pki").join(name)
 }
 
-/// Sealing keys in the data directory of an `up`.
+/// Returns the sealing key directory in the data directory of an `up`.
 pub fn seal_dir(data: &Path) -> PathBuf {
     data.join("seal")
 }
@@ -135,7 +137,8 @@ pub fn tls_dir(data: &Path) -> PathBuf {
     data.join("tls")
 }
 
-/// What is in a data directory, for the administration commands. `None`: there was no first start.
+/// Reads a data directory's cluster layout, for the admin commands. Returns `None` before the first
+/// start.
 pub fn read(data: &Path) -> Result<Option<Installation>, Failure> {
     let path = data.join("up.json");
     let text = match fs::read_to_string(&path) {
@@ -152,7 +155,8 @@ pub fn read(data: &Path) -> Result<Option<Installation>, Failure> {
     Ok(Some(found))
 }
 
-/// Opens the data directory, and makes what is missing. `replicas`: as asked for, if it was.
+/// Opens the data directory and creates anything missing. `replicas` is the requested replica
+/// count, if any.
 pub fn open(data: &Path, replicas: Option<u32>) -> Result<DataDir, Failure> {
     private::directory(data, &private::UP)?;
     let lock = lock(data)?;
@@ -192,7 +196,8 @@ fn lock(data: &Path) -> Result<File, Failure> {
     Ok(file)
 }
 
-/// A later start: the replicas are what they were; ports that someone else has by now are drawn anew.
+/// Handles a restart: the replica count must be unchanged, and ports that are now in use are
+/// replaced.
 fn reuse_installation(
     data: &Path,
     mut found: Installation,
@@ -229,14 +234,14 @@ fn reuse_installation(
     Ok(found)
 }
 
-/// The first start.
+/// Creates the installation at the first start.
 fn create_installation(data: &Path, replicas: u32) -> Result<Installation, Failure> {
     if !matches!(replicas, 1 | 3 | 5) {
         return Err(Failure::usage(format!(
             "--replicas {replicas} is not 1, 3 or 5: a majority decides, so an even number adds nothing"
         )));
     }
-    // Held until all are drawn, so that none is drawn twice.
+    // Keep the listeners open until all ports are chosen, so that none is chosen twice.
     let mut held = Vec::new();
     let mut draw = || -> Result<u16, Failure> {
         let listener = free_port()?;
@@ -277,8 +282,9 @@ fn free_port() -> Result<TcpListener, Failure> {
         })
 }
 
-/// Keeps other Postroad processes from drawing a port until this one ends. The queue binds it only
-/// later, and relays that start together could otherwise choose the same. Returns false if one has it.
+/// Reserves a port against other Postroad processes until this one exits. The queue binds the port
+/// only later, so relays that start together could otherwise choose the same one. Returns false if
+/// it is already reserved.
 #[cfg(target_os = "linux")]
 fn reserve(port: u16) -> bool {
     use std::os::linux::net::SocketAddrExt;
@@ -301,7 +307,7 @@ fn port_of(listener: &TcpListener) -> Result<u16, Failure> {
     Ok(listener.local_addr().map_err(Failure::failed)?.port())
 }
 
-/// A directory with one sealing key, unless it is there: readable for this user only.
+/// Creates a directory with one owner-only sealing key, unless the directory exists.
 fn make_sealing_key(dir: &Path) -> Result<(), Failure> {
     if dir.exists() {
         return Ok(());

@@ -17,7 +17,7 @@ use crate::failure::Failure;
 use crate::role::Probe;
 use crate::settings::Listener;
 
-/// How often the metrics forget what is old.
+/// Interval at which the metrics recorder discards old data.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 struct Health {
@@ -25,7 +25,7 @@ struct Health {
     metrics: PrometheusHandle,
 }
 
-/// Binds and serves until the process ends. Returns where it listens.
+/// Binds and serves until the process exits. Returns the bound address.
 pub async fn serve(
     listen: Listener,
     probes: Vec<Probe>,
@@ -62,8 +62,9 @@ pub async fn serve(
     Ok(Some(bound))
 }
 
-/// 200 when all roles of the process are ready; else 503 and a line for each that is not. Behind it, whether the configuration is the
-/// declared one: a node that goes on with the previous one is of more use than none.
+/// Returns 200 if all roles of the process are ready, otherwise 503 with a line per unready role.
+/// Outdated config is noted in the body but does not affect readiness, because a node with its
+/// previous config is more useful than none.
 async fn ready(State(health): State<Arc<Health>>) -> impl IntoResponse {
     let not_ready: Vec<String> = health
         .probes

@@ -12,17 +12,17 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 const READ_BYTES: usize = 64 * 1024;
-/// After a failed accept, which usually means that file descriptors are short.
+/// Delay after a failed accept, which usually indicates file descriptor exhaustion.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Decides what happens to the mail that the server receives.
 pub trait Receiver: Send + Sync + 'static {
-    /// The answer to RCPT.
+    /// Returns the response to RCPT.
     fn recipient(&self, _recipient: &Mailbox) -> Answer {
         Answer::Accept
     }
 
-    /// The answer to a complete message.
+    /// Handles a complete message and returns the response.
     fn store(&self, envelope: &Envelope, content: Vec<u8>) -> impl Future<Output = Answer> + Send;
 }
 

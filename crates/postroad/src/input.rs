@@ -9,7 +9,7 @@ use std::os::fd::AsFd;
 pub enum ReadError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The limit, in bytes.
+    /// The input exceeds this limit, in bytes.
     #[error("it is larger than {} MiB", .0 >> 20)]
     TooLarge(u64),
 }

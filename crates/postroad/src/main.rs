@@ -28,7 +28,7 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
-// Its macros stand in place of the standard library's in all that follows.
+// Declared first, so that its macros shadow the standard library's in all later modules.
 #[macro_use]
 mod out;
 
@@ -76,8 +76,9 @@ fn main() -> ExitCode {
     telemetry::start_logs(&cli.logs, &cli.command);
     #[cfg(target_os = "linux")]
     if cli.command.is_node() {
-        // The allocator gives memory back and takes it again; with huge pages each taking clears 2 MiB. Measured: 4 %
-        // less CPU a message and 70 MiB less memory without them. A kernel that cannot is no worse off than before.
+        // The allocator repeatedly releases and reacquires memory, and with huge pages each
+        // acquisition zeroes 2 MiB. Disabling them measured 4 % less CPU per message and 70 MiB
+        // less memory. Failure is harmless.
         let _ = rustix::thread::disable_transparent_huge_pages(true);
     }
     let is_queue_node = matches!(&cli.command, Command::Queue(queue) if queue.command.is_none());
@@ -89,14 +90,14 @@ fn main() -> ExitCode {
                 Some(plugin) => runtime.block_on(plugin.run(command)),
                 None => runtime.block_on(command),
             };
-            // Nobody waits for what a node says there.
+            // Nothing depends on a node's standard output, so ignore write errors for nodes.
             let outcome = outcome.and_then(|()| {
                 out::finish().or_else(|lost| match is_node {
                     true => Ok(()),
                     false => Err(lost),
                 })
             });
-            // What still waits after an orderly end waits for nothing that matters.
+            // After an orderly shutdown, the remaining tasks have nothing important to finish.
             runtime.shutdown_background();
             outcome
         }
@@ -105,15 +106,16 @@ fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::from(exit_code::DONE.0),
         Err(failure) => {
-            // A setting or a file may hold a key where none should be, and errors quote what they do not understand.
+            // Errors quote invalid input, and a setting or file may contain a misplaced private
+            // key.
             eprintln!("postroad: {}", keys::redact_keys(&failure.to_string()));
             failure.exit_code()
         }
     }
 }
 
-/// What the command line says. Under the name `kubectl-postroad` this is kubectl's plugin: the same commands, called
-/// `kubectl postroad`.
+/// Parses the command line. When invoked as `kubectl-postroad`, the program is a kubectl plugin
+/// with the same commands.
 fn cli() -> Result<(Cli, Option<Plugin>), clap::Error> {
     let called = std::env::args_os().next();
     let called = called.as_deref().map(std::path::Path::new);
@@ -148,7 +150,8 @@ fn parse(
     })
 }
 
-/// Says what is wrong with the command line, which it quotes: a key may stand where its file's name belongs.
+/// Prints a command line error and exits. Redacts private keys, because one may have been passed
+/// instead of its file name.
 fn exit_with_usage_error(error: &clap::Error) -> ! {
     match keys::redact_keys(&error.to_string()) {
         Cow::Borrowed(_) => error.exit(),

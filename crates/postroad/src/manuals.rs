@@ -8,7 +8,7 @@ use clap_complete::Shell;
 use crate::failure::Failure;
 use crate::settings::Cli;
 
-/// `postroad completions`.
+/// Runs `postroad completions`.
 pub fn print_completions(shell: Shell) {
     // The generator panics on a write error, such as a closed pipe.
     let mut script = Vec::new();
@@ -16,7 +16,7 @@ pub fn print_completions(shell: Shell) {
     print!("{}", String::from_utf8_lossy(&script));
 }
 
-/// `postroad man-pages`.
+/// Runs `postroad man-pages`.
 pub fn write_man_pages(directory: &Path) -> Result<(), Failure> {
     // Unlike the other files that this program writes, man pages are for all users.
     rustix::process::umask(rustix::fs::Mode::WGRP | rustix::fs::Mode::WOTH);

@@ -1,8 +1,8 @@
-//! What the program says to people and scripts, on standard output and standard error.
+//! Writes to standard output and standard error.
 //!
-//! The standard library's `println!` panics when nobody reads any more, as in `postroad queue list | head -1`. The macros of this
-//! file stand in its place in the whole program: what nobody reads is left out, and the command goes on to its end, for it may have
-//! more to do than to talk.
+//! The standard `println!` panics on a closed pipe, as in `postroad queue list | head -1`. These
+//! macros replace it throughout the program. They discard such output and let the command finish,
+//! because it may have other work to do.
 //!
 //! They also escape control characters and direction overrides, which may come from the network.
 
@@ -15,7 +15,7 @@ use mail::escape;
 
 use crate::failure::Failure;
 
-/// Why something could not be written that somebody waits for.
+/// The first error on standard output other than a broken pipe.
 static WRITE_ERROR: OnceLock<io::Error> = OnceLock::new();
 static CLOSED: AtomicBool = AtomicBool::new(false);
 
@@ -36,22 +36,24 @@ macro_rules! eprintln {
     ($($text:tt)*) => { $crate::out::warn(format_args!("{}\n", format_args!($($text)*))) };
 }
 
-/// To standard output.
+/// Writes escaped text to standard output.
 pub fn write(text: Arguments<'_>) {
     record_write_result(io::stdout().lock().write_all(escaped(text).as_bytes()));
 }
 
-/// To standard output, without escaping. Text from the network must not reach a terminal this way.
+/// Writes to standard output without escaping. Text from the network must not reach a terminal this
+/// way.
 pub fn write_raw(bytes: &[u8]) {
     record_write_result(io::stdout().lock().write_all(bytes));
 }
 
-/// To standard error. Where that cannot be written to, nobody can be told.
+/// Writes escaped text to standard error. Errors are ignored, because there is nowhere to report
+/// them.
 pub fn warn(text: Arguments<'_>) {
     let _ = io::stderr().lock().write_all(escaped(text).as_bytes());
 }
 
-/// A byte order mark at the start stays: CSV exports need it.
+/// Escapes the text. Keeps a leading byte order mark, which CSV exports need.
 fn escaped(text: Arguments<'_>) -> String {
     let text = text.to_string();
     let (mark, rest) = text.split_at(text.len() - text.trim_start_matches('\u{feff}').len());
@@ -72,10 +74,10 @@ fn record_write_result(written: io::Result<()>) {
     }
 }
 
-/// Writes what is left.
+/// Flushes standard output.
 ///
 /// # Errors
-/// Something could not be written, as to a file on a full disk. A reader that left is no error.
+/// A write failed, for example on a full disk. A closed pipe is not an error.
 pub fn finish() -> Result<(), Failure> {
     record_write_result(io::stdout().lock().flush());
     match WRITE_ERROR.get() {

@@ -1,14 +1,15 @@
-//! What the program writes is mail and keys: for its owner alone, whatever the umask of the shell or the service says.
+//! Restricts file permissions. The program writes mail and keys, so its files are private
+//! regardless of the inherited umask.
 //!
-//! | directory | what is made in it | what was there |
-//! |---|---|---|
-//! | ours | 0600, directories 0700 | the same, where it is ours |
-//! | another's, as a volume on Kubernetes | the group may read and write it too | closed to all but owner and group, where it is ours |
+//! - In a directory owned by this user, new files get 0600 and new directories 0700. Existing
+//!   entries that this user owns are restricted likewise.
+//! - In a directory owned by another user, such as a Kubernetes volume, the group may also read and
+//!   write new files. Existing entries that this user owns are restricted to owner and group.
 //!
-//! Access to another's directory comes by way of its group (`fsGroup`), and the next pod may have another user and the same group: so the
-//! group keeps what it has.
+//! Access to another user's directory comes through its group (`fsGroup`). The next pod may have a
+//! different user but the same group, so the group keeps its permissions.
 //!
-//! Only what Postroad made is touched: `--data` may name a directory with other things in it.
+//! Only entries created by Postroad are changed, because `--data` may contain other files.
 
 use std::fs::{self, Metadata, Permissions};
 use std::io;
@@ -19,27 +20,28 @@ use rustix::fs::Mode;
 
 use crate::failure::Failure;
 
-/// Permissions of everybody but the owner.
+/// The permission bits for group and others.
 const GROUP_AND_OTHERS: u32 = 0o077;
-/// Permissions of those who are neither the owner nor of the group.
+/// The permission bits for others.
 const OTHERS: u32 = 0o007;
-/// A new directory's files get its group: so volumes are made whose group is meant to have access.
+/// The setgid bit, which makes new files inherit the directory's group. It marks volumes whose
+/// group is meant to have access.
 const SET_GROUP_ID: u32 = 0o2000;
 
-/// From now on every file that the process makes is for its owner alone. To be called before there are threads.
+/// Sets the umask so that new files are owner-only. Must be called before any threads start.
 pub fn set_private_umask() {
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
 }
 
-/// What a data directory holds, by which it is known, and which of its entries are Postroad's.
+/// Describes how to recognize a data directory and which of its entries are Postroad's.
 pub struct DataDirKind {
-    /// Without this file nothing in it is known to be Postroad's.
+    /// The marker file. Without it, no entry is assumed to be Postroad's.
     mark: &'static str,
-    /// Names of the others; with `*` at the end, what begins so.
+    /// Names of Postroad's other entries. A trailing `*` matches any suffix.
     names: &'static [&'static str],
 }
 
-/// Of `postroad up`.
+/// The data directory of `postroad up`.
 pub const UP: DataDirKind = DataDirKind {
     mark: "up.json",
     names: &[
@@ -55,7 +57,7 @@ pub const UP: DataDirKind = DataDirKind {
         "up.json.new",
     ],
 };
-/// Of a queue node.
+/// The data directory of a queue node.
 pub const QUEUE: DataDirKind = DataDirKind {
     mark: "IDENTITY",
     names: &[
@@ -68,7 +70,7 @@ pub const QUEUE: DataDirKind = DataDirKind {
         "snap-in",
     ],
 };
-/// Of a delivery node.
+/// The data directory of a delivery node.
 pub const DELIVERY: DataDirKind = DataDirKind {
     mark: "journal",
     names: &["LOCK", "journal.new"],
@@ -84,10 +86,11 @@ impl DataDirKind {
     }
 }
 
-/// Makes a data directory, or closes what Postroad has in one that is there. What belongs to somebody else and stays open is said in the log.
+/// Creates a data directory, or restricts the permissions of Postroad's entries in an existing one.
+/// Logs a warning if entries of another owner remain accessible.
 ///
 /// # Errors
-/// It cannot be made.
+/// The directory cannot be created.
 pub fn directory(dir: &Path, kind: &DataDirKind) -> Result<(), Failure> {
     new_directory(dir)?;
     let open = restrict_permissions(dir, kind, rustix::process::geteuid().as_raw());
@@ -101,10 +104,10 @@ pub fn directory(dir: &Path, kind: &DataDirKind) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Makes a directory for the owner alone, unless it is there.
+/// Creates an owner-only directory unless it exists.
 ///
 /// # Errors
-/// It cannot be made.
+/// The directory cannot be created.
 pub fn new_directory(dir: &Path) -> Result<(), Failure> {
     fs::DirBuilder::new()
         .recursive(true)
@@ -113,10 +116,11 @@ pub fn new_directory(dir: &Path) -> Result<(), Failure> {
         .map_err(|error| Failure::Failed(format!("cannot create {}: {error}", dir.display())))
 }
 
-/// Closes what is Postroad's for the user `own_uid`, and gives how much stays open to others.
+/// Restricts Postroad's entries on behalf of the user id `own_uid`. Returns the number of entries
+/// that remain accessible to others.
 fn restrict_permissions(dir: &Path, kind: &DataDirKind, own_uid: u32) -> usize {
     let Ok(top) = fs::metadata(dir) else { return 0 };
-    // Root needs no group.
+    // Root does not need group access.
     let by_group = top.uid() != own_uid && own_uid != 0;
     let forbidden_bits = if by_group { OTHERS } else { GROUP_AND_OTHERS };
     if by_group {
@@ -129,7 +133,8 @@ fn restrict_permissions(dir: &Path, kind: &DataDirKind, own_uid: u32) -> usize {
     });
     let is_known = dir.join(kind.mark).exists();
     let mut open = 0;
-    // A volume's root is as it must be: on its machine there are no others. Nor is a directory closed that others use too.
+    // Leave a volume's root unchanged, since it has no other users. Also leave a directory that
+    // contains unrelated files.
     let is_volume = by_group && top.mode() & SET_GROUP_ID != 0;
     if others.is_empty() && (is_known || ours.is_empty()) && !is_volume {
         open += restrict_path(dir, &top, own_uid, forbidden_bits);
@@ -154,14 +159,14 @@ fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
     entries.map(|entry| entry.path())
 }
 
-/// Closes one entry; a directory is left for later.
+/// Restricts one entry, and queues it in `directories` if it is a directory.
 fn restrict_entry(
     path: &Path,
     own_uid: u32,
     forbidden_bits: u32,
     directories: &mut Vec<PathBuf>,
 ) -> usize {
-    // Not followed: a link's target is no part of the directory.
+    // Do not follow symlinks: their targets are not part of the directory.
     let Ok(found) = fs::symlink_metadata(path) else {
         return 0;
     };
@@ -174,19 +179,21 @@ fn restrict_entry(
     restrict_path(path, &found, own_uid, forbidden_bits)
 }
 
-/// 1: others may still read it.
+/// Removes the `forbidden_bits` permission bits from a path. Returns 1 if others can still access
+/// it, else 0.
 fn restrict_path(path: &Path, found: &Metadata, own_uid: u32, forbidden_bits: u32) -> usize {
     let mode = found.mode() & 0o7777;
     if mode & forbidden_bits == 0 {
         return 0;
     }
-    // Root could close others' files too, and would take them from programs that run as somebody else.
+    // Change only this user's files. Root could change others too, but would lock out programs that
+    // run as their owners.
     let may = found.uid() == own_uid;
     let changed =
         may.then(|| fs::set_permissions(path, Permissions::from_mode(mode & !forbidden_bits)));
     match changed {
         Some(Ok(())) => 0,
-        // Gone meanwhile.
+        // The entry was deleted concurrently.
         Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => 0,
         _ => usize::from(mode & OTHERS != 0),
     }
@@ -196,7 +203,7 @@ fn restrict_path(path: &Path, found: &Metadata, own_uid: u32, forbidden_bits: u3
 mod tests {
     use super::*;
 
-    /// A directory as an earlier version or another umask left it.
+    /// Creates a tree with loose permissions, as left by an earlier version or another umask.
     fn open_tree() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         let inner = dir.path().join("queue-1/log");
@@ -249,12 +256,12 @@ mod tests {
     fn entries_of_other_users_are_unchanged_and_counted() {
         let dir = open_tree();
         let other = fs::metadata(dir.path()).unwrap().uid() + 1;
-        // Its root is a volume's.
+        // The setgid root counts as a volume's root.
         assert_eq!(restrict_permissions(dir.path(), &UP, other), 3);
         assert_eq!(modes(dir.path()), [0o775, 0o755, 0o777, 0o664]);
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
         assert_eq!(restrict_permissions(dir.path(), &UP, other), 4);
-        // The process of this test goes on with the umask that it should have.
+        // Restore the umask of the test process.
         set_private_umask();
     }
 }

@@ -1,6 +1,8 @@
-//! Resources from a directory: read once, and read again when it changed. What comes to be missing there is more often an accident
-//! than a wish (a mount that went away, a full disk, a template that failed), and mail that is refused for it does not come again:
-//! so what cannot be meant keeps the previous configuration in use, and says so.
+//! Loads resources from a directory and reloads them when it changes.
+//!
+//! Resources that disappear are usually an accident (a lost mount, a full disk, a failed template),
+//! and mail rejected as a result is not sent again. An implausible change therefore keeps the
+//! previous config in use and is reported.
 
 mod files;
 pub mod socket;
@@ -19,48 +21,49 @@ use tokio_util::sync::CancellationToken;
 use crate::secret_files::{self, Secrets};
 use files::{Fingerprint, fingerprint, read_files};
 
-/// How often the directory is looked at. Polling sees what every kind of volume does; a change is a matter of seconds.
+/// Polling interval. Polling works on every kind of volume, and changes apply within seconds.
 const POLL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1000 });
-/// A change is read when nothing has changed for so long: a file that is being written is not whole.
+/// A change is read only after the directory has been stable this long, to avoid partially written
+/// files.
 const DEBOUNCE: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 300 });
-/// A network file system that does not answer for so long is away.
+/// A network file system that does not respond within this time counts as unavailable.
 const FILE_SYSTEM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DirError {
-    /// It or a file in it cannot be read.
+    /// The directory or a file in it cannot be read.
     #[error(
         "cannot read {path}: {source}; -f names a directory of *.yaml or *.yml files that this user may read"
     )]
     Io {
-        /// What was being read.
+        /// The path that was being read.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
-    /// A file is no text, or is too large.
+    /// A file is not text, or is too large.
     #[error("cannot read {path}: {fault}")]
     Text {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// What shows it, and what to do.
+        /// The problem and its remedy.
         fault: String,
     },
-    /// What it says is wrong.
+    /// The resources are invalid.
     #[error("resources in {path} are not valid:\n{source}")]
     Invalid {
         /// The directory.
         path: PathBuf,
-        /// Every fault.
+        /// All validation errors.
         source: InvalidResources,
     },
-    /// What was declared is missing.
+    /// Previously declared resources are missing.
     #[error("{path}: {text}")]
     Missing {
         /// The directory.
         path: PathBuf,
-        /// What is missing, and what to do.
+        /// A description of the missing resources, and the remedy.
         text: String,
     },
 }
@@ -74,19 +77,19 @@ impl DirError {
     }
 }
 
-/// How the files of a directory are: those with resources, and those of its Secrets.
+/// The fingerprints of a directory's resource files and of its Secret files.
 type DirFingerprint = (Fingerprint, Fingerprint);
 
 fn dir_fingerprint(path: &Path) -> Result<DirFingerprint, DirError> {
     Ok((fingerprint(path)?, secret_files::stamps(path)))
 }
 
-/// What a directory declares, as one look found it.
+/// The result of reading a directory once.
 struct DirSnapshot {
     fingerprint: DirFingerprint,
     compiled: Compiled,
     secrets: secret_files::LoadedSecrets,
-    /// Names of the files that declare something, and of those that do not.
+    /// Names of the files that declare resources. `empty` has the others.
     declaring: BTreeSet<String>,
     empty: BTreeSet<String>,
     notes: Vec<String>,
@@ -94,7 +97,7 @@ struct DirSnapshot {
 
 impl DirSnapshot {
     fn read(path: &Path, secrets: &Mutex<Secrets>) -> Result<DirSnapshot, DirError> {
-        // Taken before reading: what changes in between is seen at the next look.
+        // Take the fingerprint before reading, so that the next poll detects concurrent changes.
         let seen = dir_fingerprint(path)?;
         let files = read_files(path)?;
         let (mut declaring, mut empty) = (BTreeSet::new(), BTreeSet::from_iter(files.others));
@@ -105,10 +108,10 @@ impl DirSnapshot {
             };
         }
         let mut compiled = compile(path, files.texts)?;
-        // One who panicked here left what was read before.
+        // A poisoned lock still holds the previously read Secrets.
         let mut secrets = secrets.lock().unwrap_or_else(PoisonError::into_inner);
         let mut secrets = secrets.read(&mut compiled);
-        // A pool alone is a pod's: its Secrets come through the queue.
+        // A directory with only a pool belongs to a pod, whose Secrets come through the queue.
         if compiled.documents.is_empty() && !path.join(crate::secret_files::SECRETS).exists() {
             secrets.faults.clear();
         }
@@ -149,7 +152,8 @@ impl DirSnapshot {
         }
     }
 
-    /// Why this cannot be what a person wants who had `before`; `None`: it can.
+    /// Returns why the change from `before` looks like accidental loss of resources, or `None` if
+    /// it is plausible.
     fn accidental_loss(&self, before: &DirSnapshot) -> Option<String> {
         if let Some(name) = self.empty.intersection(&before.declaring).next() {
             return Some(format!(
@@ -180,10 +184,10 @@ pub struct Status {
     pub tenants: BTreeSet<String>,
 }
 
-/// A request to read the directory now. It is answered once the result is published.
+/// A request to reread the directory now. Completed once the result is published.
 type Refresh = oneshot::Sender<()>;
 
-/// What a directory says, as it changes.
+/// Receivers for the current contents of a watched resource directory.
 #[derive(Clone)]
 pub struct WatchedDir {
     /// The directory's absolute path.
@@ -191,14 +195,15 @@ pub struct WatchedDir {
     /// Changes after each change of the channels below, and after each rejection.
     pub status: watch::Receiver<Status>,
     refresh: mpsc::Sender<Refresh>,
-    /// What is declared; `None`: there are no resources yet.
+    /// The catalog, or `None` while there are no resources yet.
     pub declared: watch::Receiver<Option<Arc<Catalog>>>,
-    /// With what smart hosts are logged in to.
+    /// The smart host credentials.
     pub credentials: watch::Receiver<Arc<Credentials>>,
 }
 
 impl WatchedDir {
-    /// The status after all changes that were made before this call. `None`: the node is stopping.
+    /// Returns the status after applying all changes made before this call, or `None` if the node
+    /// is stopping.
     async fn refreshed(&self) -> Option<Status> {
         let (request, done) = oneshot::channel();
         self.refresh.send(request).await.ok()?;
@@ -207,11 +212,12 @@ impl WatchedDir {
     }
 }
 
-/// Reads the directory and then follows it until `stop`. The first version must be good; a later one that is not, or from which what
-/// was declared is missing, leaves the previous one in use ([`Catalog::outdated`] says so).
+/// Reads the directory and watches it until `stop` is cancelled. The first version must be valid. A
+/// later version that is invalid or has lost resources leaves the previous one in use, as reported
+/// by [`Catalog::outdated`].
 ///
 /// # Errors
-/// The first version cannot be used.
+/// The first version is unusable.
 pub async fn watch_dir(path: PathBuf, stop: CancellationToken) -> Result<WatchedDir, DirError> {
     let salt: [u8; 32] = rand::random();
     let secrets = Arc::new(Mutex::new(Secrets::new(&path, &salt)));
@@ -248,14 +254,15 @@ pub async fn watch_dir(path: PathBuf, stop: CancellationToken) -> Result<Watched
 
 struct Watcher {
     path: PathBuf,
-    /// Read by one look at a time.
+    /// Used by one read at a time.
     secrets: Arc<Mutex<Secrets>>,
     catalog_tx: watch::Sender<Option<Arc<Catalog>>>,
     credentials_tx: watch::Sender<Arc<Credentials>>,
     status_tx: watch::Sender<Status>,
-    /// What is in use.
+    /// The version in use.
     used: Option<DirSnapshot>,
-    /// What was looked at last and cannot be used; the inner `None`: it cannot be read.
+    /// The fingerprint of the last rejected version. The inner `None` means that the directory was
+    /// unreadable.
     refused: Option<Option<DirFingerprint>>,
 }
 
@@ -294,13 +301,13 @@ impl Watcher {
         let found = self
             .run_blocking(move |path| DirSnapshot::read(path, &secrets))
             .await;
-        // It changed while it was read.
+        // The directory changed while it was being read.
         if self.run_blocking(dir_fingerprint).await.ok() != seen {
             return false;
         }
         match found {
             Ok(found) if seen.as_ref() != Some(&found.fingerprint) => return false,
-            // What could not be read is still so.
+            // The Secrets that were unreadable still are.
             Ok(found) if again && found.secrets.should_retry && self.refused.is_none() => {}
             Ok(found) => crate::threads::run_blocking(|| self.apply(found)),
             Err(error) => {
@@ -315,7 +322,7 @@ impl Watcher {
         true
     }
 
-    /// Asks the file system, and says when it does not answer.
+    /// Runs a blocking file system operation, and reports it if it hangs.
     async fn run_blocking<T: Send + 'static>(
         &mut self,
         what: impl FnOnce(&Path) -> Result<T, DirError> + Send + 'static,
@@ -337,7 +344,7 @@ impl Watcher {
         answer.unwrap_or_else(|error| Err(DirError::io(&self.path, io::Error::other(error))))
     }
 
-    /// Uses what was found, if it can be meant.
+    /// Publishes a new version, unless it looks like accidental loss of resources.
     fn apply(&mut self, found: DirSnapshot) {
         let missing = self
             .used
@@ -363,11 +370,11 @@ impl Watcher {
         }
         metrics::gauge!("postroad_secrets_unusable").set(faults.len() as f64);
         let credentials = self.with_previous_credentials(found.credentials());
-        // Before the resources that name them.
+        // Publish the credentials before the resources that reference them.
         self.credentials_tx.send_replace(Arc::new(credentials));
         let is_first = self.used.is_none();
         self.refused = None;
-        // Waiting for the first resources is no state to stay in either.
+        // Waiting for the first resources also counts as unusable config.
         let waits = f64::from(u8::from(found.compiled.is_empty()));
         metrics::gauge!("postroad_config_unusable", "path" => path.to_string()).set(waits);
         if found.compiled.is_empty() {
@@ -388,7 +395,8 @@ impl Watcher {
         self.used = Some(found);
     }
 
-    /// Mail that waits for a domain that is declared no more still logs in where that domain's mail goes ([`Catalog::carry_over_from`]).
+    /// Adds the previous credentials that the catalog still references, so that queued mail of a
+    /// removed domain can still log in to its smart host ([`Catalog::carry_over_from`]).
     fn with_previous_credentials(&self, mut credentials: Credentials) -> Credentials {
         let catalog = self.catalog_tx.borrow().clone().unwrap_or_default();
         let before = self.credentials_tx.borrow().clone();
@@ -402,8 +410,8 @@ impl Watcher {
         credentials
     }
 
-    /// Goes on with what was declared before, and says so where a person looks: in the log once, in the metrics and in readiness
-    /// for as long as it lasts.
+    /// Keeps the previous config and reports the error: once in the log, and in metrics and
+    /// readiness output for as long as it lasts.
     fn keep_previous(&mut self, fault: String) {
         if self.status_tx.borrow().rejected.as_ref() == Some(&fault) {
             return;
@@ -421,17 +429,17 @@ impl Watcher {
     }
 }
 
-/// Since 1970.
+/// Returns the time in milliseconds since the Unix epoch.
 fn now_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| since.as_millis() as u64)
 }
 
-/// Reads the resources of a directory and compiles them, without its Secrets; with notes on files that seem to hold resources and do
-/// not count.
+/// Reads and compiles a directory's resources, without its Secrets. Also returns notes about
+/// ignored files that seem to hold resources.
 ///
 /// # Errors
-/// They cannot be read, or used.
+/// The resources are unreadable or invalid.
 pub fn compile_dir(path: &Path) -> Result<(Compiled, Vec<String>), DirError> {
     let files = read_files(path)?;
     Ok((compile(path, files.texts)?, files.notes))
@@ -440,10 +448,10 @@ pub fn compile_dir(path: &Path) -> Result<(Compiled, Vec<String>), DirError> {
 /// The name and the text of each file.
 pub type Texts = Vec<(String, String)>;
 
-/// The files of a directory that hold resources, and notes as from [`compile_dir`].
+/// Returns a directory's resource files, and notes as from [`compile_dir`].
 ///
 /// # Errors
-/// One cannot be read.
+/// A file is unreadable.
 pub fn read_texts(path: &Path) -> Result<(Texts, Vec<String>), DirError> {
     let files = read_files(path)?;
     Ok((files.texts, files.notes))
@@ -452,7 +460,7 @@ pub fn read_texts(path: &Path) -> Result<(Texts, Vec<String>), DirError> {
 /// Compiles texts as if they were the files of this directory.
 ///
 /// # Errors
-/// What is wrong with them.
+/// The resources are invalid.
 pub fn compile(path: &Path, texts: Vec<(String, String)>) -> Result<Compiled, DirError> {
     resource::compile_dir(texts).map_err(|source| DirError::Invalid {
         path: path.into(),

@@ -1,4 +1,5 @@
-//! What queue nodes take of what is declared: retry times, history and suppression, which domains delivery reports come from, and what the log shows.
+//! Feeds a queue node its part of the config: retry times, history and suppression settings, DSN
+//! sender domains, and address logging.
 
 use std::sync::Arc;
 
@@ -14,25 +15,25 @@ use tokio_util::sync::CancellationToken;
 use crate::declared::{CatalogReceiver, follow_queue, report_files};
 use crate::resource_dir::WatchedDir;
 
-/// Where a queue node's retry times, and what else it is told, come from.
+/// The source of a queue node's config, such as its retry times.
 pub enum QueueConfigSource {
     /// A directory whose state another role of this process reports to the queue.
     Files(CatalogReceiver),
     /// A directory that only this role reads.
     OwnFiles(WatchedDir),
-    /// The queue itself, once this node belongs to it.
+    /// The queue itself, once this node is a member.
     Queue,
 }
 
-/// What flags of the process say before any RelayCluster does.
+/// Settings from the process's flags, which take precedence over the RelayCluster.
 pub struct ProcessSettings {
-    /// Its name.
+    /// The process's SMTP host name.
     pub name: ProcessName,
-    /// How much of people's addresses it logs.
+    /// How much of mail addresses the process logs.
     pub log_addresses: Option<AddressDetail>,
 }
 
-/// Tells a queue node what changes.
+/// The senders through which a queue node receives config updates.
 pub struct QueueConfigSenders {
     process: ProcessSettings,
     retry: watch::Sender<Policy>,
@@ -49,7 +50,8 @@ impl QueueConfigSenders {
 }
 
 impl QueueConfigSource {
-    /// Fills in what is declared now; the rest comes by [`QueueConfigSource::follow`].
+    /// Initializes `config` from the current settings. [`QueueConfigSource::follow`] sends later
+    /// changes.
     pub fn begin(
         &self,
         process: ProcessSettings,
@@ -79,7 +81,8 @@ impl QueueConfigSource {
         }
     }
 
-    /// Tells it as it changes. `ready`: this queue node knows leaders.
+    /// Forwards config changes to the queue node. `ready` becomes true once the node knows the
+    /// leaders.
     pub async fn follow(
         self,
         config: ClientConfig,
@@ -114,7 +117,7 @@ impl QueueConfigSource {
             if let Some(catalog) = now {
                 send_if_changed(&senders.history, Some(history_settings(&catalog)));
                 senders.suppression.send_replace(Some(catalog.clone()));
-                // In this order: who hears the second may count on the first.
+                // Keep this order: a receiver of the second update may rely on the first.
                 send_if_changed(&senders.retry, policy(&catalog));
                 let report_settings = Arc::new(senders.process.report_settings(&catalog));
                 send_if_changed(&senders.report_settings, Some(report_settings));
@@ -123,7 +126,7 @@ impl QueueConfigSource {
     }
 }
 
-/// Tells only what is another value.
+/// Sends `now`, notifying receivers only if the value changed.
 fn send_if_changed<T: PartialEq>(tell: &watch::Sender<T>, now: T) {
     tell.send_if_modified(|before| {
         let changed = *before != now;
@@ -133,7 +136,7 @@ fn send_if_changed<T: PartialEq>(tell: &watch::Sender<T>, now: T) {
 }
 
 impl ProcessSettings {
-    /// What people are told, where `catalog` is declared.
+    /// Returns the DSN and address logging settings for `catalog`.
     fn report_settings(&self, catalog: &Catalog) -> ReportSettings {
         ReportSettings {
             reports: DsnSenderDomains::new(self.name.at_queue(Some(catalog)), catalog),

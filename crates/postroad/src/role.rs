@@ -1,4 +1,4 @@
-//! The roles: each is made from settings, and is then a task that can be asked whether it is ready and told to leave.
+//! The node roles. Each is built from settings into a task with a readiness probe and a stop token.
 
 use std::future::Future;
 use std::path::Path;
@@ -27,26 +27,26 @@ pub use queue::{disk_bytes, disk_bytes_per_second, queue, retention, run_queue, 
 
 /// A role that runs as soon as its task is polled.
 pub struct Role {
-    /// How it is.
+    /// The role's readiness probe.
     pub probe: Probe,
-    /// ReportSettings to leave.
+    /// Cancelled to make the role shut down.
     pub stop: CancellationToken,
-    /// Ends when it left, or when it cannot go on.
+    /// Completes when the role has shut down or failed.
     pub task: Pin<Box<dyn Future<Output = Result<(), Failure>> + Send>>,
 }
 
-/// Asks a role whether it is ready.
+/// A role's readiness probe.
 #[derive(Clone)]
 pub struct Probe {
-    /// Of the role, for people.
+    /// The role's display name.
     pub name: String,
     check: Arc<dyn Fn() -> Result<(), String> + Send + Sync>,
-    /// What the role follows.
+    /// The catalog that the role watches.
     declared: Option<CatalogReceiver>,
 }
 
 impl Probe {
-    /// `ask` says why the role is not ready.
+    /// Creates a probe. `ask` returns the reason if the role is not ready.
     pub fn new(
         name: impl Into<String>,
         ask: impl Fn() -> Result<(), String> + Send + Sync + 'static,
@@ -58,13 +58,13 @@ impl Probe {
         }
     }
 
-    /// Of a role that goes by what is declared.
+    /// Attaches the catalog that the role watches.
     fn with_catalog(self, declared: CatalogReceiver) -> Probe {
         let declared = Some(declared);
         Probe { declared, ..self }
     }
 
-    /// Of a role that only says yes or no.
+    /// Creates a probe from a boolean channel, with a fixed reason for not being ready.
     fn from_flag(
         name: impl Into<String>,
         ready: watch::Receiver<bool>,
@@ -76,19 +76,20 @@ impl Probe {
         })
     }
 
-    /// Ready, or why not.
+    /// Returns `Ok` if the role is ready, or else the reason.
     pub fn check(&self) -> Result<(), String> {
         (self.check)()
     }
 
-    /// Why what is declared is not what the role goes by. It may be ready all the same: mail is taken and sent as before.
+    /// Returns why the role still uses a previous config, if it does. The role may still be ready
+    /// and handle mail as before.
     pub fn outdated(&self) -> Option<String> {
         let declared = self.declared.as_ref()?.borrow();
         declared.as_ref()?.outdated().map(str::to_owned)
     }
 }
 
-/// A process of one role.
+/// Runs a process with a single role.
 async fn serve_alone(
     role: Role,
     admin: settings::AdminListen,
@@ -110,7 +111,7 @@ fn client(node: &ClientNode, tls: Arc<NodeTls>, name: &str) -> Result<QueueClien
     }))
 }
 
-/// Loads a certificate and sees that it is one of this role; its files are followed from now on.
+/// Loads a certificate, checks that it is for `role`, and starts watching its files.
 pub fn certificate(dir: &Path, role: proto::Role) -> Result<Arc<NodeTls>, Failure> {
     let tls = NodeTls::load(dir).map_err(Failure::failed)?;
     let found = tls.identity();
@@ -136,13 +137,13 @@ fn system_name() -> String {
         .into_owned()
 }
 
-/// What this process is called in SMTP as far as it knows: what it was given, and the machine's name.
+/// Returns the candidates for this process's SMTP name: the configured name and the machine's.
 pub fn process_name(given: Option<&str>) -> Result<ProcessName, Failure> {
     let given = parse_hostname(given.unwrap_or_default());
     let given = given.map_err(|error| Failure::usage(format!("--hostname: {error}")))?;
     Ok(ProcessName {
         given: given.map(Into::into),
-        // What is no host name is as good as none.
+        // An invalid host name counts as none.
         machine: parse_hostname(&system_name())
             .ok()
             .flatten()
@@ -150,7 +151,7 @@ pub fn process_name(given: Option<&str>) -> Result<ProcessName, Failure> {
     })
 }
 
-/// What a command calls itself in SMTP.
+/// Returns the SMTP host name that a command uses.
 pub fn hostname(given: Option<&str>) -> Result<mail::Domain, Failure> {
     let name = process_name(given)?;
     mail::Domain::parse(name.at_queue(None).name).map_err(Failure::failed)

@@ -24,9 +24,11 @@ use resource::seal::CertificateBody;
 use resource::{AccountFile, CA_FILE, CaBundle, Compiled, Document, SinkSecrets, read_ca_bundle};
 use sasl::{SALT_BYTES, Secret, Verifier};
 
-/// The directory beside the resources in which each Secret is a directory, with its keys as files.
+/// The subdirectory of a resource directory that holds one directory per Secret, with its keys as
+/// files.
 pub const SECRETS: &str = "secrets";
-/// The files of a Secret that are read here, beside [`SinkSecrets::FILES`] with its `ca.crt`.
+/// The files of a Secret that are read here, in addition to [`SinkSecrets::FILES`], which includes
+/// `ca.crt`.
 const FILES: [&str; 7] = [
     USERNAME,
     PASSWORD,
@@ -41,44 +43,45 @@ pub const PASSWORD: &str = "password";
 const CLIENT_SECRET: &str = "client-secret";
 const REFRESH_TOKEN: &str = "refresh-token";
 const PREVIOUS: &str = "previousPassword";
-/// Octets of a password: tokens that serve as one have a few thousand.
+/// Maximum bytes of a password. Tokens used as passwords have a few thousand.
 pub const PASSWORD_BYTES_MAX: usize = 8192;
 
-/// What a Secret holds.
+/// The login credentials stored in a Secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Login {
-    /// Who logs in, if it says so.
+    /// The user name, if the Secret has one.
     pub username: Option<String>,
-    /// The password; where there is none, a client's secret. Empty: there is neither.
+    /// The password, or else the OAuth client secret. Empty if there is neither.
     pub password: Secret,
-    /// A client's secret, where there is a password beside it.
+    /// The OAuth client secret, if there is also a password.
     pub client_secret: Option<Secret>,
     /// An OAuth 2.0 refresh token.
     pub refresh_token: Option<Secret>,
-    /// For smart hosts that know the relay by it.
+    /// A client certificate, for smart hosts that authenticate the relay by certificate.
     pub certificate: Option<CertificateBody>,
-    /// The one before.
+    /// The previous password, which stays valid during a rotation.
     pub previous: Option<Secret>,
 }
 
 /// Why a Secret cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
-    /// The system does not let us read it.
+    /// A file cannot be read.
     #[error(transparent)]
     File(#[from] FileError),
-    /// It holds something else.
+    /// A file has invalid content.
     #[error("{} {why}", keys::redacted_path(.path))]
     Content {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// What is wrong, and what to do.
+        /// The problem and its remedy.
         why: String,
     },
 }
 
 impl SecretError {
-    /// The system may have been short of something, and no file shows when that is over.
+    /// Returns whether the error may be transient, such as resource exhaustion, whose end no file
+    /// change would signal.
     fn is_transient(&self) -> bool {
         match self {
             SecretError::File(FileError::Read { source, .. }) => {
@@ -89,10 +92,10 @@ impl SecretError {
     }
 }
 
-/// Reads a Secret of a directory of resources.
+/// Reads a Secret of a resource directory.
 ///
 /// # Errors
-/// It has no password, or a file that cannot be used.
+/// The Secret has no password, or a file is unusable.
 pub fn read(resources: &Path, secret_name: &str) -> Result<Login, SecretError> {
     let dir = resources.join(SECRETS).join(secret_name);
     let password = none_if_missing(line(&dir.join(PASSWORD)))?;
@@ -122,7 +125,7 @@ pub fn read(resources: &Path, secret_name: &str) -> Result<Login, SecretError> {
     })
 }
 
-/// The certificate that lies there, if one does.
+/// Reads the client certificate in `dir`, if there is one.
 fn certificate(dir: &Path) -> Result<Option<CertificateBody>, SecretError> {
     let read = |name: &str| {
         let found = keys::read_limited(&dir.join(name)).map_err(SecretError::from);
@@ -166,7 +169,7 @@ fn none_if_missing<T>(found: Result<T, SecretError>) -> Result<Option<T>, Secret
     }
 }
 
-/// The one line of a file.
+/// Reads a single-line file.
 fn line(path: &Path) -> Result<String, SecretError> {
     one_line(&keys::read_text(path)?).map_err(|why| SecretError::Content {
         path: path.into(),
@@ -174,10 +177,11 @@ fn line(path: &Path) -> Result<String, SecretError> {
     })
 }
 
-/// A password as people save it: what editors and shells put around it is none of it.
+/// Validates a single-line password, stripping the line breaks and markers that editors and shells
+/// add.
 ///
 /// # Errors
-/// What is wrong with it, and what to do.
+/// Returns the problem and its remedy.
 pub fn one_line(text: &str) -> Result<String, &'static str> {
     let is_around = |c: char| matches!(c, '\r' | '\n' | '\u{feff}' | '\u{1a}');
     let line = text.trim_matches(is_around);
@@ -198,9 +202,9 @@ pub fn one_line(text: &str) -> Result<String, &'static str> {
     Ok(line.into())
 }
 
-/// How the files are, to see whether one changed.
+/// Returns the stamps of all Secret files, for change detection.
 pub fn stamps(resources: &Path) -> Vec<(PathBuf, FileStamp)> {
-    // Without Secrets there is none; one that cannot be read is told when a resource names it.
+    // The directory is optional. An unreadable Secret is reported when a resource references it.
     let Ok(secrets) = std::fs::read_dir(resources.join(SECRETS)) else {
         return Vec::new();
     };
@@ -218,13 +222,14 @@ pub fn stamps(resources: &Path) -> Vec<(PathBuf, FileStamp)> {
     found
 }
 
-/// The Secrets that the resources of a directory name, as they were read last.
+/// Reads the Secrets that a directory's resources reference, and remembers their last good values.
 pub struct Secrets {
     resources: PathBuf,
-    /// Of what salts are made, so that an account has the same one each time.
+    /// The key from which salts are derived, so that an account always gets the same salt.
     key: Vec<u8>,
     last_good: HashMap<String, Login>,
-    /// By namespace and name: hashing a password again takes a millisecond of CPU, which thousands of accounts would feel.
+    /// Cached verifiers by namespace and name. Hashing a password takes 1 ms of CPU, which adds up
+    /// over thousands of accounts.
     accounts: HashMap<(String, String), (Login, AccountSecret)>,
     /// The last good secrets of EventSinks, by the name of the Secret.
     sinks: HashMap<String, SinkSecrets>,
@@ -232,21 +237,22 @@ pub struct Secrets {
     ca_bundles: HashMap<String, CaBundle>,
 }
 
-/// What one look gave.
+/// The result of reading the Secrets once.
 #[derive(Default)]
 pub struct LoadedSecrets {
-    /// Of smart hosts, by namespace and name of the Secret.
+    /// Smart host credentials, by namespace and Secret name.
     pub credentials: BTreeMap<(String, String), Login>,
-    /// What cannot be used, for people.
+    /// Error messages for unusable Secrets.
     pub faults: Vec<String>,
     /// How many of the first `faults` are about accounts.
     pub account_faults: usize,
-    /// Some of that may be over a moment later.
+    /// Whether some errors may be transient, so that the read should be retried.
     pub should_retry: bool,
 }
 
 impl Secrets {
-    /// `key`: a node's own, by chance; or the cluster's id, where whoever writes the same accounts must come to the same verifiers.
+    /// Creates a reader. `key` derives the salts: a random per-node value, or the cluster id if all
+    /// writers of the same accounts must produce the same verifiers.
     pub fn new(resources: &Path, key: &[u8]) -> Secrets {
         Secrets {
             resources: resources.into(),
@@ -258,7 +264,8 @@ impl Secrets {
         }
     }
 
-    /// Reads what is named, and completes the documents of accounts whose passwords lie there.
+    /// Reads the referenced Secrets, and completes the documents of accounts whose passwords are
+    /// stored there.
     pub fn read(&mut self, compiled: &mut Compiled) -> LoadedSecrets {
         let mut found = LoadedSecrets::default();
         let mut good = HashMap::new();
@@ -287,7 +294,8 @@ impl Secrets {
             }
             match document(account, &secret) {
                 Ok(document) => {
-                    // What was compiled without its passwords lets nobody in. They are in the order of their keys.
+                    // Replace the document compiled without passwords, which allows no logins.
+                    // Documents are sorted by key.
                     let documents = &mut compiled.documents;
                     match documents.binary_search_by(|one| one.key.cmp(&document.key)) {
                         Ok(place) => documents[place] = document,
@@ -313,7 +321,8 @@ impl Secrets {
         found
     }
 
-    /// Removing one Secret revokes it. When all are gone, a volume is more likely to be missing.
+    /// Returns whether this Secret was deliberately removed, which revokes it. If all Secrets are
+    /// gone, a missing volume is more likely.
     fn is_removed(&self, secret_name: &str) -> bool {
         let all = self.resources.join(SECRETS);
         all.is_dir() && matches!(all.join(secret_name).try_exists(), Ok(false))
@@ -356,7 +365,7 @@ impl Secrets {
         }
     }
 
-    /// What a Secret holds, or held when it was good.
+    /// Returns a Secret's credentials, or its last good ones on error.
     fn login(&self, secret_name: &str, what: &str, found: &mut LoadedSecrets) -> Option<Login> {
         match read(&self.resources, secret_name) {
             Ok(login) => Some(login),
@@ -377,7 +386,8 @@ impl Secrets {
         }
     }
 
-    /// Both have one salt, so that a client that proves its password can have either.
+    /// Builds the verifiers for the current and previous password. They share a salt, so that a
+    /// challenge-response client can use either.
     fn verifiers(&self, account: &AccountFile, login: &Login) -> AccountSecret {
         let salt = salt(&self.key, &account.namespace, &account.name);
         let passwords = std::iter::once(&login.password).chain(&login.previous);
@@ -406,7 +416,8 @@ fn document(account: &AccountFile, secret: &AccountSecret) -> Result<Document, S
     })
 }
 
-/// Of an account: another one in each cluster, so that no table of hashed passwords fits two.
+/// Derives an account's salt. It differs between clusters, so that no precomputed hash table fits
+/// two.
 fn salt(key: &[u8], namespace: &str, name: &str) -> [u8; SALT_BYTES] {
     let mut text = b"postroad account salt v1\0".to_vec();
     text.extend_from_slice(key);

@@ -1,5 +1,5 @@
-//! Waits while the roles run, and leaves in order: first nothing new comes in, then what was begun is finished, and last
-//! the queue gives its leadership away, because the others still needed it.
+//! Runs the roles and shuts them down in order: stop accepting new work, finish work in progress,
+//! and finally hand over queue leadership, because the other roles need the queue until then.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,9 +11,9 @@ use tokio_util::sync::CancellationToken;
 use crate::failure::Failure;
 use crate::role::{Probe, Role};
 
-/// Between two looks at whether all roles are ready, at the start.
+/// Interval between readiness checks at startup.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// When it takes longer than this to get ready, it is said why.
+/// Interval between warnings that explain why a role is not ready yet.
 const NOT_READY_WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// SIGTERM and SIGINT.
@@ -41,14 +41,14 @@ impl Signals {
     }
 }
 
-/// The roles that still run. A stage is what leaves together.
+/// The roles that are still running. Roles in the same stage shut down together.
 struct RunningRoles {
     tasks: JoinSet<Result<(), Failure>>,
     names: HashMap<Id, (usize, String)>,
     stops: Vec<CancellationToken>,
 }
 
-/// How a role ended.
+/// The stage and result of a role that has exited.
 struct RoleExit {
     stage: usize,
     outcome: Result<(), Failure>,
@@ -77,7 +77,7 @@ impl RunningRoles {
         running
     }
 
-    /// The next role that ends; pends for ever when none is left.
+    /// Waits for the next role to exit. Never completes if no roles remain.
     async fn next_exit(&mut self) -> RoleExit {
         let Some(joined) = self.tasks.join_next_with_id().await else {
             return std::future::pending().await;
@@ -101,11 +101,12 @@ impl RunningRoles {
     }
 }
 
-/// Runs the roles until a signal comes, or until all of one stage have ended by themselves; while they were not all
-/// ready yet, one is enough. Then the stages leave one after the other. A second signal ends everything at once.
+/// Runs the roles until a signal arrives or all roles of one stage have exited. Before all roles
+/// are ready, a single exit is enough. Then shuts down the stages one after another. A second
+/// signal exits immediately.
 ///
 /// # Errors
-/// What the first role to fail said, or that the end was not orderly.
+/// Returns the error of the first role that failed, or an error if the shutdown was not graceful.
 pub async fn run(stages: Vec<Vec<Role>>, announce: impl FnOnce()) -> Result<(), Failure> {
     let mut signals = Signals::new()?;
     let probes: Vec<Probe> = stages

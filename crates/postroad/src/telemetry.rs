@@ -1,4 +1,4 @@
-//! Logs, metrics, and what a panic says.
+//! Logging, metrics and the panic hook.
 
 mod log_bridge;
 
@@ -15,24 +15,25 @@ use crate::describe::{CPU_SECONDS, Metric, OLDER_NAMES};
 use crate::failure::Failure;
 use crate::settings::{Command, LogFormat, Logs};
 
-/// What a node logs unless `POSTROAD_LOG` says otherwise. The libraries' own stories are for their authors.
+/// Log filter for nodes, unless `POSTROAD_LOG` is set. Hides verbose logs from libraries.
 const NODE_FILTER: &str =
     "info,raft=warn,hickory_resolver=warn,hickory_net=warn,fjall=warn,lsm_tree=warn,rustls=error";
-/// What `dev` logs, between its lines for people.
+/// Log filter for `dev`, whose logs are interleaved with its user-facing output.
 const DEV_FILTER: &str = "warn,rustls=error";
-/// What a command logs: its answer is on standard output.
+/// Log filter for commands, which print their result on standard output.
 const COMMAND_FILTER: &str = "error";
-/// Bounds of all histograms of times, seconds: from an append on a fast disk to a slow next hop.
+/// Bucket bounds of all duration histograms, in seconds. They range from an append on a fast disk
+/// to a slow next hop.
 const SECONDS_BUCKETS: [f64; 16] = [
     0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0, 60.0,
     300.0,
 ];
-/// Bounds of all histograms of sizes, octets.
+/// Bucket bounds of all size histograms, in bytes.
 const BYTES_BUCKETS: [f64; 8] = [
     1024.0, 4096.0, 16384.0, 65536.0, 262144.0, 1048576.0, 10485760.0, 52428800.0,
 ];
 
-/// Starts to log on standard error, and to log panics.
+/// Sets up logging to standard error and installs a hook that logs panics.
 pub fn start_logs(logs: &Logs, command: &Command) {
     let default = match command {
         Command::Dev(_) => DEV_FILTER,
@@ -49,7 +50,7 @@ pub fn start_logs(logs: &Logs, command: &Command) {
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr);
-    // A subscriber that is there already stays: nothing in this program sets one before.
+    // Fails only if a subscriber is already set, and nothing in this program sets one earlier.
     let _ = match logs.log_format {
         LogFormat::Text => {
             let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stderr());
@@ -72,7 +73,7 @@ pub fn start_logs(logs: &Logs, command: &Command) {
     log_panics();
 }
 
-/// Formats the fields of a text log as usual, then escapes them: they quote the network.
+/// Formats text log fields as usual and then escapes them, because they can contain network input.
 struct EscapedFields;
 
 impl<'w> FormatFields<'w> for EscapedFields {
@@ -83,13 +84,14 @@ impl<'w> FormatFields<'w> for EscapedFields {
     }
 }
 
-/// Crates that were parts of others, by the name that filters may have for them.
+/// Maps a name that log filters may use to the crates that were split out of it.
 const PARTS: [(&str, &[&str]); 2] = [
     ("delivery", &["lease"]),
     ("spool", &["leader", "queue_node", "replica", "wal"]),
 ];
 
-/// A filter that names a crate means what was taken out of it too, unless it says otherwise further on.
+/// Extends each directive to the crates split out of the crate it names. Explicit directives come
+/// later and take precedence.
 fn with_parts(filter: &str) -> String {
     let mut all: Vec<String> = Vec::new();
     for directive in filter.split(',') {
@@ -105,7 +107,7 @@ fn with_parts(filter: &str) -> String {
     all.join(",")
 }
 
-/// A panic is one log line like any other, so that whoever collects logs has it.
+/// Installs a hook that logs each panic as an ordinary log line, so log collectors receive it.
 fn log_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let text = panic.payload_as_str().unwrap_or("(a panic without a text)");
@@ -120,7 +122,8 @@ fn log_panics() {
     }));
 }
 
-/// Starts to count, with the counters of this process's roles at 0. Call it before anything is counted.
+/// Installs the metrics recorder and initializes the counters of this process's roles to 0. Call it
+/// before recording any metric.
 pub fn start_metrics(counters: &[&[Metric]]) -> Result<PrometheusHandle, Failure> {
     let handle = PrometheusBuilder::new()
         .set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &SECONDS_BUCKETS)
@@ -141,7 +144,8 @@ pub fn start_metrics(counters: &[&[Metric]]) -> Result<PrometheusHandle, Failure
     Ok(handle)
 }
 
-/// `rate()` and `increase()` miss the first event of a series that begins with it.
+/// Initializes counters to 0. Otherwise `rate()` and `increase()` would miss the first event of a
+/// series.
 fn start_at_zero(counters: &[Metric]) {
     for &(name, labels, _) in counters {
         match *labels {
@@ -152,13 +156,13 @@ fn start_at_zero(counters: &[Metric]) {
                     metrics::counter!(name, labels).increment(0);
                 }
             }
-            // The table does not say which combinations occur.
+            // The metric table does not list which label combinations occur.
             _ => {}
         }
     }
 }
 
-/// The body of `/metrics`.
+/// Renders the response body of `/metrics`.
 pub fn render(handle: &PrometheusHandle) -> String {
     record_process_metrics();
     let mut text = handle.render();
@@ -171,7 +175,7 @@ pub fn render(handle: &PrometheusHandle) -> String {
     text
 }
 
-/// Copies of those gauges in `text` that have an older name.
+/// Returns copies of the renamed gauges in `text` under their legacy names.
 fn legacy_gauge_aliases(text: &str) -> String {
     let mut copies = String::new();
     for (name, older) in OLDER_NAMES {
@@ -187,7 +191,7 @@ fn legacy_gauge_aliases(text: &str) -> String {
     copies
 }
 
-/// What Linux says of this process, in the names that Prometheus clients share.
+/// Records this process's memory and open files from `/proc`, under the standard Prometheus names.
 fn record_process_metrics() {
     let pages = std::fs::read_to_string("/proc/self/statm").ok();
     let resident = pages.as_deref().and_then(|text| parse_field(text, 1));
@@ -202,7 +206,8 @@ fn record_process_metrics() {
 
 fn cpu_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    // After the command's name, which may hold anything: state, then numbers (proc(5)); times are the 12th and 13th.
+    // The command name can contain anything. It is followed by the state and then numbers
+    // (proc(5)). The CPU times are the 12th and 13th of those fields.
     let rest = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
     let (user, system) = (parse_field(rest, 11)?, parse_field(rest, 12)?);
     let ticks = rustix::param::clock_ticks_per_second().max(1) as f64;
@@ -249,7 +254,7 @@ mod tests {
             filter("info, delivery=debug"),
             "lease=debug,info, delivery=debug"
         );
-        // The last one counts.
+        // The last directive wins.
         assert_eq!(
             filter("delivery=debug,lease=warn"),
             "lease=debug,delivery=debug,lease=warn"

@@ -1,14 +1,16 @@
-//! The threads that run asynchronous tasks.
+//! Tokio runtime setup.
 
 use std::num::NonZeroUsize;
 
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 
-/// A queue node has one such thread for every so many cores. Its tasks only carry frames, while its log and its rows have threads of their
-/// own; a second thread is woken for each burst of frames, and seldom finds work.
+/// CPU cores per runtime worker thread on a queue node. Its tasks only move frames, while the log
+/// and the state store have dedicated threads. An extra worker is woken for each burst of frames
+/// and rarely finds work.
 const QUEUE_CORES_PER_THREAD: usize = 4;
 
-/// The runtime of this process: one thread for each core, and fewer for a queue node. `TOKIO_WORKER_THREADS` overrides both.
+/// Builds the runtime with one worker thread per core, or fewer for a queue node.
+/// `TOKIO_WORKER_THREADS` overrides both.
 pub fn runtime(is_queue_node: bool) -> std::io::Result<Runtime> {
     let mut builder = Builder::new_multi_thread();
     if is_queue_node && std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
@@ -18,7 +20,8 @@ pub fn runtime(is_queue_node: bool) -> std::io::Result<Runtime> {
     builder.enable_all().thread_name("postroad").build()
 }
 
-/// Does work that may take seconds while another thread runs the other tasks, among which may be Raft's heartbeats.
+/// Runs blocking work that may take seconds. Other tasks, such as Raft heartbeats, move to another
+/// thread meanwhile.
 pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),

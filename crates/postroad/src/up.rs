@@ -1,5 +1,5 @@
-//! `postroad up`: everything in one process. Edge and delivery hand mail to the queue directly; replicas, and all other calls, use
-//! the same connections as between machines.
+//! `postroad up` runs all roles in one process. Edge and delivery pass mail to the queue directly.
+//! Replication and all other calls use the same connections as between machines.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -19,25 +19,26 @@ use crate::retry::{ProcessSettings, QueueConfigSource};
 use crate::role::{self, Role};
 use crate::{console_command, declared, health, settings, shutdown, telemetry};
 
-/// Smaller than a cluster's: a laptop has many other uses for its disk.
+/// Log segment size. It is smaller than in a cluster, because a laptop's disk is shared with other
+/// uses.
 const SEGMENT_BYTES: u64 = 16 << 20;
-/// Mail is accepted after this even when the queue has no leader yet: clients are told to come back, which is better than
-/// silence.
+/// How long to wait for a queue leader before accepting connections anyway. Telling clients to
+/// retry is better than not responding.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two looks meanwhile.
+/// Poll interval while waiting for a queue leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The roles of one process, ready to be given to [`shutdown::run`].
 pub struct Relay {
-    /// In the order in which they stop.
+    /// The roles, grouped into stages in shutdown order.
     pub stages: Vec<Vec<Role>>,
-    /// Where mail is accepted.
+    /// The bound SMTP listen addresses.
     pub addresses: Vec<SocketAddr>,
     /// The queue clients of the edge and the delivery node.
     pub clients: [QueueClient; 2],
     /// Holds the lock on the data directory.
     pub opened: DataDir,
-    /// Where health and metrics are served.
+    /// The address that serves health checks and metrics.
     admin: Option<SocketAddr>,
     declared: CatalogReceiver,
     resolver: dns::Resolver,
@@ -48,13 +49,13 @@ pub struct Relay {
 pub struct Overrides {
     /// Replaces the configured resolver.
     pub resolver: Option<dns::Resolver>,
-    /// Turns the edge's configuration into those of the edges to start.
+    /// Expands the edge config into one config per edge to start.
     pub edges: fn(edge::Config) -> Vec<edge::Config>,
     /// Changes the delivery node's configuration.
     pub delivery: fn(&mut delivery::Config),
 }
 
-/// Runs until a signal comes.
+/// Runs all roles until a signal arrives.
 pub async fn run(mut settings: settings::Up) -> Result<(), Failure> {
     let mut opened = None;
     if let Some(generated) = Generated::new(&settings)? {
@@ -98,7 +99,7 @@ pub async fn start(
     let metrics =
         telemetry::start_metrics(&[edge::COUNTERS, queue_node::COUNTERS, delivery::COUNTERS])?;
     let stop_watching = CancellationToken::new();
-    // What is wrong with the directory is said before anything else is done.
+    // Report errors in the resource directory before doing anything else.
     let files = match &settings.files {
         Some(dir) => Some((dir, declared::watch_files(dir, &stop_watching).await?)),
         None => None,
@@ -200,8 +201,8 @@ fn accepted_mail(declared: &CatalogReceiver) -> String {
     }
 }
 
-/// The queue needs a moment to recover and to elect. Who starts before it only logs that nobody is there; when it does
-/// not start at all, its role says why.
+/// Waits for the queue to recover and elect a leader. Roles started earlier would only log
+/// connection errors. If the queue fails to start, its role reports the cause.
 async fn wait_for_leader(queues: &[Role]) {
     let until = Instant::now() + RECOVERY_TIMEOUT;
     while Instant::now() < until && queues.iter().any(|queue| queue.probe.check().is_err()) {
@@ -221,7 +222,7 @@ fn load_tls(opened: &DataDir, name: &str) -> Result<Arc<NodeTls>, Failure> {
     Ok(tls)
 }
 
-/// A client of the queue in this process, with the certificate of `role`.
+/// Creates a client for the in-process queue, using the certificate of `role`.
 pub fn client(
     opened: &DataDir,
     role: proto::Role,

@@ -1,4 +1,4 @@
-//! `postroad up` as a person meets it: the real program, real sockets, a mail server behind it.
+//! End-to-end tests of `postroad up` with the real binary, real sockets and a mock next hop.
 
 use std::io::{BufRead, BufReader, Write};
 use std::time::{Duration, Instant};
@@ -56,7 +56,7 @@ fn with_crlf(text: &[u8]) -> Vec<u8> {
         .collect()
 }
 
-/// What `queue list` says.
+/// Returns the JSON output of `queue list`.
 fn list(place: &TestEnv, more: &[&str]) -> serde_json::Value {
     let all = [&["queue", "list", "-o", "json"][..], more].concat();
     let out = place.run(&all);
@@ -64,7 +64,8 @@ fn list(place: &TestEnv, more: &[&str]) -> serde_json::Value {
     serde_json::from_slice(&out.stdout).unwrap()
 }
 
-/// Of a message that is the only one: with room for it nothing is left, whatever else is asked for.
+/// Asserts that `more` is set only if a matching item was omitted. The queue must hold exactly one
+/// message.
 fn assert_more_flag(place: &TestEnv) {
     let all = list(place, &["--limit", "1"]);
     assert_eq!(all["more"], false);
@@ -98,7 +99,7 @@ fn message_arrives_unchanged_and_shutdown_is_graceful() {
         serde_json::from_slice::<serde_json::Value>(&out.stdout).unwrap()
     };
     assert_eq!(status()["nodes"][0]["node"], 1);
-    // What is applied is durable at the next flush of the state, and `status` says so.
+    // Applied entries become durable at the next state flush, and `status` shows this.
     let flushed = |status: &serde_json::Value| {
         let groups = status["nodes"][0]["groups"].as_array().unwrap();
         let durable = |g: &serde_json::Value| g["durable_applied"].as_u64().unwrap();
@@ -111,13 +112,13 @@ fn message_arrives_unchanged_and_shutdown_is_graceful() {
     }
 
     assert!(up.stop().success());
-    // Nobody is there any more, and a script can tell.
+    // The exit code tells scripts that the relay is not running.
     assert_eq!(place.run(&["status"]).status.code(), Some(3));
 }
 
 #[test]
 fn queued_mail_is_delivered_once_after_kill_and_restart() {
-    // The port is ours, but nobody answers at it yet.
+    // The port is reserved, but nothing listens on it yet.
     let port = free_port::free_port().unwrap();
     let place = TestEnv::new(port);
     let up = place.up(&["--replicas", "3"]);
@@ -137,7 +138,7 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
         let counts = of_groups.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
         counts.sum::<f64>()
     };
-    // A leader counts every second.
+    // The leader updates this gauge every second.
     while counted() != 1.0 {
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -158,7 +159,7 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
     assert!(up.stop().success());
 }
 
-/// A mail server that answers MAIL with this line.
+/// Starts a mock server that replies to MAIL with `line`, and returns its port.
 fn start_rejecting_server(line: &'static str) -> u16 {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();

@@ -1,4 +1,5 @@
-//! The driver of [`pacing::Allocator`]: one task, which has an allocator while this node leads the control group.
+//! Drives [`pacing::Allocator`], which divides delivery rate limits among nodes. One task runs it
+//! while this node leads the control group.
 
 mod inquiry;
 pub(crate) mod pauses;
@@ -16,27 +17,29 @@ use crate::config_broadcaster::ConfigBroadcaster;
 use crate::directory::Directory;
 use inquiry::Inquiries;
 
-/// Events that wait for the task. Beyond them no stream is read.
+/// Capacity of the task's event queue. When it is full, streams are not read.
 const EVENTS_WAITING_MAX: usize = 1024;
-/// After a run the task rests this many times as long as the run took: thousands of sites take a third of a core at most.
+/// After each run the task sleeps this multiple of the run's duration, so thousands of sites use at
+/// most a third of a core.
 const SLEEP_FACTOR: u32 = 2;
-/// The longest rest: rates catch up for no longer.
+/// Maximum sleep between runs. Rate limits do not catch up over longer intervals.
 const MAX_SLEEP: Duration = Duration::from_millis(40);
 
-/// Where a node's answers go.
+/// Sends rate-limit share responses to a delivery node.
 pub(crate) type ShareResponseSender = mpsc::Sender<Result<v1::ShareAnswer, Status>>;
 
-/// What the services tell the task.
+/// An event from the gRPC services to the allocator task.
 pub(crate) enum Event {
     Connected(StreamId, ShareResponseSender),
     Report(StreamId, v1::ShareReport),
     Disconnected(StreamId),
-    /// A provider and a tenant; the answer says whether replies had paused them.
+    /// Resumes delivery for a provider and tenant. The response says whether SMTP replies had
+    /// paused them.
     Resume(String, String, oneshot::Sender<bool>),
     Why(v1::WhyRequest, oneshot::Sender<v1::WhyResponse>),
 }
 
-/// One term of this node as the leader.
+/// Allocator state for one leadership term.
 struct Term {
     number: u64,
     allocator: Allocator,
@@ -44,7 +47,8 @@ struct Term {
     inquiries: Inquiries,
 }
 
-/// Starts the task, which ends with the last sender. It has its own thread: a run over thousands of sites would hold up Raft's frames.
+/// Starts the task, which ends with the last sender. It has its own thread: a run over thousands of
+/// sites would hold up Raft's frames.
 pub(crate) fn spawn(
     directory: Directory,
     documents: ConfigBroadcaster,
@@ -100,7 +104,7 @@ async fn run(
             config_changed = true;
         }
         let (Some(term), Some(lead)) = (&mut term, lead) else {
-            // A question that is dropped is answered with the leader's address by its service.
+            // When a request is dropped, its service responds with the leader's address.
             for event in batch.drain(..) {
                 if let Event::Connected(_, answers) = event {
                     redirect(&answers, not_leader());
@@ -142,7 +146,7 @@ impl Term {
                 }
                 self.allocator.report(stream, report, now);
             }
-            // Of a stream that was ended here.
+            // The stream was already closed on this side.
             Event::Report(..) => {}
             Event::Disconnected(stream) => self.end(stream),
             Event::Resume(provider, tenant, answer) => {
@@ -155,12 +159,12 @@ impl Term {
         }
     }
 
-    /// Gives when to run again.
+    /// Runs the allocator and returns when to run it next.
     fn run(&mut self, is_confirmed: bool, now: Instant) -> Option<Instant> {
         let out = self.allocator.run(is_confirmed, now);
         for (stream, answer) in out.answers {
             let answers = self.streams.get(&stream);
-            // Answers build on each other, so a node that misses one must begin anew.
+            // Responses are incremental, so a node that misses one must reconnect.
             if answers.is_some_and(|answers| answers.try_send(Ok(answer)).is_err()) {
                 self.end(stream);
             }

@@ -1,4 +1,4 @@
-//! What a queue node is started with.
+//! Queue node configuration and startup errors.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use leader::ReportSettings;
 use queue::ClusterId;
 
-/// What an empty data directory means.
+/// How a node with an empty data directory starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InitialState {
     /// A first start: this node is one of those of the initial cluster.
@@ -22,12 +22,14 @@ pub enum InitialState {
     Existing,
 }
 
-/// How long the log is kept for a replica that does not answer. Beyond both it gets a snapshot when it comes back.
+/// How long the log is retained for an unresponsive replica. Once both limits are exceeded, it
+/// needs a snapshot when it returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Retention {
-    /// Octets of log that are kept for lagging replicas only; `None`: a tenth of the disk, at most 20 GiB.
+    /// Maximum bytes of log retained only for lagging replicas. `None` means a tenth of the disk,
+    /// up to 20 GiB.
     pub log_bytes: Option<u64>,
-    /// A replica that was heard of within this time still counts: what it lacks is soon sent.
+    /// The log is retained for any replica heard from within this time.
     pub silence: std::time::Duration,
 }
 
@@ -42,13 +44,13 @@ impl Default for Retention {
 }
 
 impl Retention {
-    /// [`Retention::silence`] as groups count it.
+    /// Returns [`Retention::silence`] in Raft ticks.
     pub fn silent_ticks(&self) -> u64 {
         self.silence.as_millis() as u64 / replica::node::TICK_MS
     }
 }
 
-/// Longest name of a machine, octets: that of a host or a Kubernetes node.
+/// Maximum bytes in a machine name, as for a host or Kubernetes node.
 const MACHINE_BYTES_MAX: usize = 253;
 
 /// The settings of a queue node.
@@ -56,23 +58,23 @@ const MACHINE_BYTES_MAX: usize = 253;
 pub struct Config {
     /// Data directory: identity, log and metadata.
     pub dir: PathBuf,
-    /// Names this node's disk; never reused.
+    /// Node ID. It identifies this node's disk and is never reused.
     pub node: u64,
-    /// The cluster.
+    /// ID of the cluster.
     pub cluster_id: ClusterId,
     /// Where other replicas connect.
     pub listen_peer: SocketAddr,
     /// Where edges, delivery nodes and administrators connect.
     pub listen_client: SocketAddr,
-    /// What other replicas are told to connect to.
+    /// Address advertised to other replicas.
     pub advertise_peer: String,
-    /// What clients are told to connect to.
+    /// Address advertised to clients.
     pub advertise_client: String,
-    /// Where clients in this process find the node while it is open.
+    /// Registry through which in-process clients reach the node while it is running.
     pub local: proto::client::LocalNodes,
-    /// The first nodes with their peer addresses; the same on each of them.
+    /// Peer addresses of the initial nodes. Must be the same on each of them.
     pub initial_cluster: BTreeMap<u64, String>,
-    /// What an empty data directory means.
+    /// How to start if the data directory is empty.
     pub initial_state: InitialState,
     /// Shards, a power of two up to 256; fixed at the creation of the cluster.
     pub shards: u32,
@@ -80,40 +82,44 @@ pub struct Config {
     pub replication_factor: u32,
     /// This node's certificate.
     pub tls: Arc<NodeTls>,
-    /// What of the disk the queue may use, octets; `None`: the file system.
+    /// Disk budget of the queue in bytes. `None` means the whole file system.
     pub disk_bytes: Option<u64>,
-    /// Octets of log a second at most, for a device that is shared with others; `None`: as fast as it goes.
+    /// Maximum log write rate in bytes per second, for a shared device. `None` means unlimited.
     pub disk_bytes_per_second: Option<NonZeroU64>,
-    /// Octets of a log segment.
+    /// Size of a log segment in bytes.
     pub segment_bytes: u64,
     /// How long the log is kept for replicas that lag.
     pub retention: Retention,
     /// How long events are kept, and where bounces are passed on.
     pub history: history_service::HistoryConfig,
-    /// When deferred mail is tried again and given up, as it changes.
+    /// The current retry and expiry policy for deferred mail.
     pub retry: watch::Receiver<queue::retry::Policy>,
-    /// What people are told, as it changes. `None`: neither this nor `retry` is known yet, and the node's leaders wait for it, though
-    /// not for ever: by other times mail would expire early, or be put off for long.
+    /// The current DSN settings. `None` means that neither these nor `retry` are known yet. Leaders
+    /// then wait for a limited time, since the wrong schedule could expire mail early or defer it
+    /// too long.
     pub report_settings: watch::Receiver<Option<Arc<ReportSettings>>>,
     /// Zone of this node; may be empty.
     pub zone: String,
     /// Name of the machine that this node runs on; empty: the kernel's boot id.
     pub machine: String,
-    /// Versions of the state machine that this program says it knows: [`replica::wire::log::STATE_MACHINE_VERSION`]. A lower
-    /// one makes it behave as an older program, for trials of mixed clusters.
+    /// Newest state machine version this node advertises, normally
+    /// [`replica::wire::log::STATE_MACHINE_VERSION`]. A lower value emulates an older release in
+    /// mixed-version tests.
     pub state_machine: u32,
-    /// How long a new version of the state machine waits until it comes into force, when every node of the cluster knows it: until then
-    /// an older program can take over. Usually [`UPGRADE_AFTER`]; zero says that all nodes always have one program.
+    /// Delay before activating a state machine version that all nodes support. Until then a
+    /// rollback is possible. Usually [`UPGRADE_AFTER`]; zero declares that all nodes always run the
+    /// same release.
     pub upgrade_after: Duration,
 }
 
-/// See [`Config::upgrade_after`]: long enough to see that a new program works, short beside a working day.
+/// Default for [`Config::upgrade_after`]: long enough to validate a new release, yet short relative
+/// to a working day.
 pub const UPGRADE_AFTER: Duration = Duration::from_secs(3600);
 
-/// Why a queue node does not run, or runs no longer.
+/// An error that prevents a queue node from starting or stops it.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A setting makes no sense.
+    /// A setting is invalid.
     #[error("{0}")]
     Setting(String),
     /// The data directory is not this node's, or another process has it.
@@ -131,42 +137,42 @@ pub enum Error {
     /// A group cannot begin.
     #[error(transparent)]
     Group(#[from] replica::node::StartError),
-    /// What this node promised is damaged or gone. It must not take part with what is left.
+    /// Acknowledged data is corrupt or missing, so the node must not rejoin with what remains.
     #[error("queue node {node} does not start: {source}")]
     Damaged {
-        /// Which.
+        /// Node ID.
         node: u64,
         /// What was found, where, and what to do.
         source: Box<Error>,
     },
-    /// What was recovered does not fit together.
+    /// The recovered state is inconsistent.
     #[error("{0}")]
     Recovered(String),
     /// An address cannot be listened on.
     #[error("cannot listen on {address} for {purpose}: {source}")]
     Listen {
-        /// Which.
+        /// The listen address.
         address: SocketAddr,
         /// `replicas` or `clients`.
         purpose: &'static str,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// The system refuses a thread or a directory.
+    /// Creating a thread or directory failed.
     #[error("{what}: {source}")]
     System {
-        /// What was tried.
+        /// The failed operation.
         what: String,
-        /// Why.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// It stopped for good while it ran.
+    /// The running node stopped permanently.
     #[error("the replica node stopped: {0}")]
     Stopped(String),
 }
 
 impl Config {
-    /// What the cluster is made with, if these are first nodes.
+    /// Returns the parameters for creating the cluster, if this is an initial node.
     pub fn cluster(&self) -> queue::control::Cluster {
         queue::control::Cluster {
             id: self.cluster_id.0,

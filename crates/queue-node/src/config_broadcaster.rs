@@ -1,7 +1,8 @@
-//! The documents as this node has applied them, for those who watch; and who watches.
+//! Serves the applied config documents to watching nodes, and tracks those watchers.
 //!
-//! The state thread writes, the services read: both for a page at a time. It is open while this node leads the control group
-//! and has applied all that was committed before; who watches then hears of every change, and is sent on when it closes.
+//! The state thread writes and the services read, each holding the lock for one page at a time. The
+//! broadcaster is open while this node leads the control group and has applied all earlier commits.
+//! Watchers then receive every change, and are redirected when it closes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
@@ -12,18 +13,19 @@ use tokio::sync::watch;
 
 use replica::wire::config::{audience_to_wire, document_to_wire};
 
-/// Octets of a frame's documents: far below what a message may have, and the lock is free again after a few hundred µs.
+/// Bytes of documents per page. Far below the message limit, and holds the lock for only a few
+/// hundred µs.
 const PAGE_BYTES: usize = 256 << 10;
 /// Changes that one page looks at.
 const PAGE_CHANGES: usize = 2_000;
-/// Rejections that a node may tell of, and that are kept of it: the first ones say what is wrong.
+/// Maximum rejected documents recorded per node. The first ones are enough to diagnose the problem.
 const REJECTED_MAX: usize = 100;
-/// Octets of a rejection's text that are kept.
+/// A rejection's text is truncated to this many bytes.
 const REJECTED_BYTES_MAX: usize = 512;
-/// Documents in one answer to a question for the list.
+/// Maximum documents in one list response.
 const LISTED_MAX: usize = 1_000;
 
-/// See the module.
+/// Shares the applied config documents with watching nodes.
 #[derive(Clone)]
 pub struct ConfigBroadcaster {
     inner: Arc<Inner>,
@@ -33,7 +35,7 @@ struct Inner {
     documents: RwLock<Configuration>,
     /// The revision, while open.
     open: watch::Sender<Option<u64>>,
-    /// By role and name. Gone with the leader: nodes say it again to the next one.
+    /// Watching nodes by role and name. Not persisted: nodes register again with the next leader.
     nodes: Mutex<BTreeMap<(&'static str, String), Watcher>>,
 }
 
@@ -43,17 +45,17 @@ struct Watcher {
     ack: v1::AckConfigRequest,
 }
 
-/// What is told at once.
+/// A batch of config changes for a watcher.
 pub struct Page {
-    /// In order.
+    /// The changes, in order.
     pub events: Vec<v1::ConfigEvent>,
-    /// Behind them.
+    /// Cursor after the last change.
     pub cursor: Cursor,
-    /// Nothing is behind them; as of this revision.
+    /// The current revision, if this is the last page.
     pub end: Option<u64>,
 }
 
-/// A node that watches; not any more when dropped.
+/// Registration of a watching node. Dropping it unregisters the watcher.
 pub struct WatcherGuard {
     config_broadcaster: ConfigBroadcaster,
     key: (&'static str, String),
@@ -91,7 +93,7 @@ impl ConfigBroadcaster {
         read(&documents.unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Changes the documents; who watches hears of it.
+    /// Modifies the documents and notifies watchers.
     pub fn write<T>(&self, write: impl FnOnce(&mut Configuration) -> T) -> T {
         let (done, revision) = {
             let documents = self.inner.documents.write();
@@ -109,7 +111,7 @@ impl ConfigBroadcaster {
         done
     }
 
-    /// This node may answer from now on, or may not.
+    /// Sets whether this node may serve config watchers.
     pub fn set_open(&self, open: bool) {
         let now = open.then(|| self.read(Configuration::revision));
         self.inner.open.send_if_modified(|before| {
@@ -140,7 +142,7 @@ impl ConfigBroadcaster {
         edges.count() as u32
     }
 
-    /// A node watches from now on.
+    /// Registers a node as a watcher.
     pub fn register_watcher(&self, role: Role, name: &str) -> WatcherGuard {
         let key = (role.as_str(), name.to_owned());
         self.nodes().entry(key.clone()).or_default().streams += 1;
@@ -150,7 +152,8 @@ impl ConfigBroadcaster {
         }
     }
 
-    /// A node says what is in effect there; `false`: none of that name watches here.
+    /// Records the config revision that a node has applied. Returns `false` if no such node is
+    /// watching.
     pub fn acknowledge(&self, role: Role, mut ack: v1::AckConfigRequest) -> bool {
         ack.rejected.truncate(REJECTED_MAX);
         let cut = ack.files.floor_char_boundary(REJECTED_BYTES_MAX);
@@ -172,12 +175,14 @@ impl ConfigBroadcaster {
         }
     }
 
-    /// Where one who has all of revision `from` begins, and whether he gets all.
+    /// Returns the start cursor for a watcher at revision `from`, and whether it needs a full
+    /// resync.
     pub fn begin(&self, from: u64) -> (Cursor, bool) {
         self.read(|all| all.start_watch(from))
     }
 
-    /// What is to be told to a role behind a cursor. `None`: some of it is forgotten, and he has to begin again.
+    /// Returns the changes after a cursor that `role` may see. `None` means some are no longer
+    /// retained and the watcher must restart.
     pub fn page(&self, after: &Cursor, role: Role, whole: bool) -> Option<Page> {
         self.read(|all| {
             if all.is_cursor_expired(after) {
@@ -199,7 +204,7 @@ impl ConfigBroadcaster {
                         bytes += held.document.key.len() + held.document.body.len();
                         v1::config_event::What::Upsert(document_to_wire(&held.document))
                     }
-                    // It may have been his before.
+                    // The watcher may have received this document before its audience changed.
                     Change::Upsert(held) if !whole => {
                         v1::config_event::What::Delete(held.document.key.to_string())
                     }
@@ -213,7 +218,7 @@ impl ConfigBroadcaster {
         })
     }
 
-    /// What is declared and who has it.
+    /// Returns the stored documents and each watcher's status.
     pub fn status(&self, ask: &v1::ConfigStatusRequest) -> v1::ConfigStatusResponse {
         let nodes = self.nodes();
         let of_files = nodes.values().flat_map(|node| &node.ack.tenants);
@@ -273,7 +278,8 @@ impl ConfigBroadcaster {
     }
 }
 
-/// Whether a role gets a document. What is for delivery nodes is secret, also from those who wrote it.
+/// Returns whether a role may receive a document. Documents for delivery nodes are secret, even
+/// from their writers.
 fn is_visible_to(audience: Audience, role: Role) -> bool {
     match audience {
         Audience::All => true,

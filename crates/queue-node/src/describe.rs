@@ -1,7 +1,7 @@
-//! Metrics of a queue node: `/metrics` and `docs/reference/metrics.md` show these texts. A test holds every metric that the crate uses
-//! against this file.
+//! Metric descriptions of a queue node, shown in `/metrics` and `docs/reference/metrics.md`. A test
+//! checks that every metric the crate uses is listed here.
 
-/// Name, labels with the values that they take where those are few, and meaning.
+/// A metric's name, its labels with their possible values, and its description.
 type Metric = (
     &'static str,
     &'static [(&'static str, &'static str)],
@@ -138,7 +138,7 @@ pub const COUNTERS: &[Metric] = &[
     ),
 ];
 
-/// Go up and down.
+/// Gauges.
 pub const GAUGES: &[Metric] = &[
     (
         "postroad_bodies_damaged",
@@ -236,7 +236,7 @@ pub const GAUGES: &[Metric] = &[
     ),
 ];
 
-/// Distributions.
+/// Histograms.
 pub const HISTOGRAMS: &[Metric] = &[
     (
         "postroad_digest_seconds",
@@ -250,7 +250,7 @@ pub const HISTOGRAMS: &[Metric] = &[
     ),
 ];
 
-/// Tells the recorder that is installed.
+/// Registers the descriptions with the installed metrics recorder.
 pub fn describe_metrics() {
     for (name, _, meaning) in COUNTERS {
         metrics::describe_counter!(*name, *meaning);

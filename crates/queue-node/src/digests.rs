@@ -1,57 +1,59 @@
-//! Digests of rows, compared: this replica's own against what the others say of the same entry.
+//! Detects replica divergence by comparing row digests at the same log index.
 //!
-//! Each replica tells all others what it found, not only the leader: it may be the leader that has drifted. A replica
-//! whose rows differ from those of a majority that agrees is wrong, and stops itself; where no majority agrees, people
-//! must look.
+//! Each replica sends its digests to all others, since the leader may be the one that diverged. A
+//! replica that differs from an agreeing majority stops itself. If no majority agrees, an operator
+//! must investigate.
 
 use std::collections::BTreeMap;
 
-/// The newest entries of a group that are remembered: a replica that is further behind is compared by later ones.
+/// Number of recent digest entries remembered per group. A replica further behind is compared at
+/// later entries.
 const ENTRIES_MAX: usize = 64;
 
-/// Of each group, the newest that are told to the others again and again: frames may be lost.
+/// Number of recent digests per group that are resent to peers, since frames may be lost.
 const GOSSIP_MAX: usize = 8;
 
-/// 16 octets.
+/// A 16-byte row digest.
 type DigestBytes = [u8; 16];
 
-/// What is known of one group, by index of the entry and node.
+/// One group's digests, by entry index and node.
 type GroupDigests = BTreeMap<u64, BTreeMap<u64, DigestBytes>>;
 
-/// What a comparison comes to.
+/// Result of comparing row digests.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DigestComparison {
-    /// Nothing is wrong, or too few have said something.
+    /// The digests agree, or too few replicas have reported.
     Fine,
     /// This replica differs from a majority that agrees.
     OwnDiffers {
-        /// Of the entry.
+        /// Raft index of the digest entry.
         index: u64,
-        /// Who agrees.
+        /// The nodes in the majority.
         with: Vec<u64>,
     },
-    /// Another one does; it finds that out by itself.
+    /// Another replica differs from the majority. It detects this itself.
     OtherDiffers {
-        /// Of the entry.
+        /// Raft index of the digest entry.
         index: u64,
-        /// Who.
+        /// The node that differs.
         node: u64,
     },
     /// They differ, and no majority agrees.
     Split {
-        /// Of the entry.
+        /// Raft index of the digest entry.
         index: u64,
     },
 }
 
-/// All of them.
+/// Recent row digests of all groups.
 #[derive(Debug, Default)]
 pub struct Digests {
     groups: BTreeMap<u32, GroupDigests>,
 }
 
 impl Digests {
-    /// `node` found `digest` at the entry `index` of a group. `own`: this node. What that means for it.
+    /// Records the digest that `node` computed at a group's entry `index`, and compares it. `own`
+    /// is this node's ID.
     pub fn record(
         &mut self,
         own: u64,
@@ -71,12 +73,12 @@ impl Digests {
         }
     }
 
-    /// This node's replica of a group is gone: a later one is compared by what it finds itself.
+    /// Drops a group's digests when its local replica is removed.
     pub fn forget(&mut self, group: u32) {
         self.groups.remove(&group);
     }
 
-    /// What this node tells the others.
+    /// Returns this node's recent digests, to send to peers.
     pub fn own(&self, own: u64) -> Vec<(u32, u64, DigestBytes)> {
         let of_group = |(group, known): (&u32, &GroupDigests)| {
             let newest = known.iter().rev();
@@ -118,7 +120,7 @@ fn compare(
                 DigestComparison::OtherDiffers { index, node: *node }
             })
         }
-        // Somebody has not spoken yet, and would decide it.
+        // A voter that has not reported yet could still decide the outcome.
         (None, _) if voters.iter().any(|voter| !at.contains_key(voter)) => DigestComparison::Fine,
         (None, _) => DigestComparison::Split { index },
     }

@@ -1,5 +1,5 @@
-//! What every thread of a node needs to know of the others: who leads which group, where nodes are, whose disk is
-//! full, what their wall clocks say. Read at every redirect, written by the Raft thread and the transport.
+//! A node's shared view of the cluster: group leaders, node addresses, full disks and wall clocks.
+//! Read on every redirect, and written by the Raft thread and the transport.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
@@ -14,10 +14,10 @@ use crate::digests::{DigestComparison, Digests};
 mod lead;
 mod versions;
 
-/// A node that was heard of within this time is up: its stream of small messages says something each second.
+/// A node heard from within this time is considered up. Peers send a frame every second.
 const LIVENESS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
-/// Shared by all threads of a node.
+/// This node's view of the cluster, shared by all its threads.
 #[derive(Clone)]
 pub struct Directory {
     inner: Arc<RwLock<Inner>>,
@@ -34,9 +34,10 @@ struct Inner {
     control_terms: BTreeMap<u64, (u64, Instant)>,
     cluster_time_ms: u64,
     digests: Digests,
-    /// The version of the state machine that shards may go to, as the control group's leader says.
+    /// Highest state machine version that the control group's leader allows shards to use.
     allowed: u32,
-    /// Edges and delivery nodes that watch the topology here: what each is called, and what its program knows.
+    /// Name and supported state machine version of each edge or delivery node watching the topology
+    /// here.
     clients: BTreeMap<u64, (String, u32)>,
     last_client: u64,
 }
@@ -51,7 +52,7 @@ struct Leader {
 struct NodeInfo {
     client_address: String,
     full: bool,
-    /// Newest version of the state machine that its program knows; 0: not heard of yet.
+    /// Newest state machine version the node supports, or 0 if unknown.
     state_machine: u32,
     wall: Option<(u64, Instant)>,
 }
@@ -66,7 +67,7 @@ impl Inner {
 }
 
 impl Directory {
-    /// Of the node `own` in a cluster with that id and count of shards.
+    /// Creates the directory for node `own`.
     pub fn new(own: u64, cluster_id: Bytes, shards: u32) -> Directory {
         let topology = v1::Topology {
             cluster_id,
@@ -91,12 +92,12 @@ impl Directory {
         }
     }
 
-    /// This node.
+    /// Returns this node's ID.
     pub fn own(&self) -> u64 {
         self.read(|i| i.own)
     }
 
-    /// Where clients find a node.
+    /// Sets a node's client address.
     pub fn set_client_address(&self, node: u64, address: &str) {
         let changed = self.write(|i| {
             let info = i.nodes.entry(node).or_default();
@@ -109,13 +110,13 @@ impl Directory {
         }
     }
 
-    /// The nodes that vote in a group.
+    /// Sets a group's voting nodes.
     pub fn set_voters(&self, group: u32, nodes: Vec<u64>) {
         self.write(|i| i.voters.insert(group, nodes));
     }
 
-    /// Who leads a group, as this node's own replica knows; `node` 0: nobody known. An older term than one that was
-    /// heard of is old news.
+    /// Records a group's leader as seen by the local replica; `node` is 0 if unknown. Older terms
+    /// are ignored.
     pub fn set_leader(&self, group: u32, term: u64, node: u64) {
         let new = Leader { term, node };
         let changed = self.write(|i| {
@@ -132,7 +133,8 @@ impl Directory {
         }
     }
 
-    /// What another node says that it leads: the way in which a node hears of groups that it holds no replica of.
+    /// Records the groups that another node claims to lead. This covers groups without a local
+    /// replica.
     pub fn record_peer_leads(&self, node: u64, leads: &[v1::GroupLead]) {
         let changed = self.write(|i| {
             let mut changed = false;
@@ -155,7 +157,7 @@ impl Directory {
         }
     }
 
-    /// This node has no replica of the group any more.
+    /// Drops a group's state after its local replica is removed.
     pub fn forget_group(&self, group: u32) {
         self.write(|i| {
             i.voters.remove(&group);
@@ -170,7 +172,7 @@ impl Directory {
         self.publish_leads();
     }
 
-    /// All nodes of the cluster with their client addresses; who is not named is gone.
+    /// Replaces the cluster's nodes and their client addresses, removing unlisted nodes.
     pub fn set_nodes(&self, nodes: &BTreeMap<u64, String>) {
         let changed = self.write(|i| {
             let before: BTreeMap<u64, String> = i.addresses();
@@ -186,7 +188,7 @@ impl Directory {
         }
     }
 
-    /// The groups that this node leads, as it changes: what it tells every other node.
+    /// Watches the groups this node leads, which it announces to all peers.
     pub fn watch_leads(&self) -> watch::Receiver<Vec<v1::GroupLead>> {
         self.leads.subscribe()
     }
@@ -207,7 +209,7 @@ impl Directory {
         });
     }
 
-    /// Who leads a group, by node id; 0: nobody known.
+    /// Returns the node ID of a group's leader, or 0 if unknown.
     #[cfg(test)]
     pub fn leader_of(&self, group: u32) -> u64 {
         self.read(|i| i.leaders.get(&group).map_or(0, |leader| leader.node))
@@ -232,7 +234,7 @@ impl Directory {
         })
     }
 
-    /// What a peer's frame said of its node.
+    /// Records a peer's wall clock and disk status. Returns whether `full` changed.
     pub fn record_peer_status(&self, node: u64, wall_ms: u64, full: bool, now: Instant) -> bool {
         self.write(|i| {
             let info = i.nodes.entry(node).or_default();
@@ -241,12 +243,12 @@ impl Directory {
         })
     }
 
-    /// What a peer's frame said of its program. 0 on the wire stands for the first version.
+    /// Records a peer's supported state machine version. 0 on the wire means version 1.
     pub fn record_state_machine_version(&self, node: u64, version: u32) {
         self.write(|i| i.nodes.entry(node).or_default().state_machine = version.max(1));
     }
 
-    /// The newest version of the state machine that this program says it knows.
+    /// Sets the newest state machine version this node advertises.
     pub fn set_own_state_machine(&self, version: u32) {
         self.record_state_machine_version(self.own(), version);
     }
@@ -256,8 +258,8 @@ impl Directory {
         self.read(|i| i.nodes.get(&i.own).map_or(0, |n| n.state_machine))
     }
 
-    /// The newest version of the state machine that the program of every voter of a group knows; 1 while one of them was
-    /// not heard of.
+    /// Returns the newest state machine version that all of a group's voters support, or 1 if any
+    /// is unknown.
     pub fn min_voter_version(&self, group: u32) -> u32 {
         self.read(|i| {
             let voters = i.voters.get(&group).map(Vec::as_slice).unwrap_or_default();
@@ -268,7 +270,7 @@ impl Directory {
         })
     }
 
-    /// `node` digested rows at an entry of a group: what that means for this node.
+    /// Records a node's row digest at a group's entry and compares it with the other replicas'.
     pub fn record_digest(
         &self,
         group: u32,
@@ -285,7 +287,7 @@ impl Directory {
         })
     }
 
-    /// What this node tells the others of its own rows.
+    /// Returns this node's recent row digests, to send to peers.
     pub fn own_digests(&self) -> Vec<v1::RowsDigest> {
         let own = self.read(|i| i.digests.own(i.own));
         own.into_iter()
@@ -297,7 +299,7 @@ impl Directory {
             .collect()
     }
 
-    /// This node's own disk.
+    /// Sets whether this node's disk is full.
     pub fn set_own_full(&self, full: bool) {
         self.write(|i| {
             let own = i.own;
@@ -310,8 +312,8 @@ impl Directory {
         self.read(|i| i.nodes.get(&i.own).is_some_and(|n| n.full))
     }
 
-    /// Whether a majority of a group's replicas is full: then it takes no more mail. A group with a single replica
-    /// is full when that one is.
+    /// Whether a majority of a group's replicas is full: then it takes no more mail. A group with a
+    /// single replica is full when that one is.
     pub fn majority_full(&self, group: u32) -> bool {
         self.read(|i| {
             let Some(voters) = i.voters.get(&group) else {
@@ -332,14 +334,14 @@ impl Directory {
             let others = voters.iter().filter(|n| **n != i.own);
             others
                 .filter_map(|n| i.nodes.get(n)?.wall)
-                // A node that has died says nothing of the time any more.
+                // Ignore the clocks of nodes that are down.
                 .filter(|(_, at)| now.saturating_duration_since(*at) < LIVENESS_TIMEOUT)
                 .map(|(ms, at)| ms + now.saturating_duration_since(at).as_millis() as u64)
                 .collect()
         })
     }
 
-    /// What clients are told: now, and on every change.
+    /// Watches the topology that is published to clients.
     pub fn watch(&self) -> watch::Receiver<v1::Topology> {
         self.topology.subscribe()
     }

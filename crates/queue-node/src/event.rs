@@ -26,94 +26,94 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use crate::mailbox::Mailbox;
 
-/// Why a snapshot was not installed. The state is the old one; the replica node opens again with it.
+/// Error installing a snapshot. The old state is intact, and the replica node reopens with it.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
     /// The staged file cannot be read, or is not what was staged.
     #[error("the staged snapshot cannot be read: {0}")]
     Staged(#[from] std::io::Error),
-    /// The metadata store.
+    /// The metadata store failed.
     #[error(transparent)]
     Store(#[from] replica::state::StoreError),
-    /// The log.
+    /// Writing the bodies to the log failed.
     #[error("the snapshot's bodies cannot be written: {0}")]
     Log(String),
-    /// The node ends.
+    /// The node is shutting down.
     #[error("this node ends")]
     Ends,
 }
 
-/// A message, or a part of one, that wants to be appended.
+/// A request to append a message or a body chunk.
 pub struct AppendCall {
-    /// Which shard.
+    /// Target shard.
     pub shard: u32,
-    /// What.
+    /// The message or chunk to append.
     pub kind: AppendKind,
-    /// Whom to tell.
+    /// Handle for sending the response.
     pub reply: AppendReply,
 }
 
-/// Results that want to be settled.
+/// A request to settle a queue item's delivery results.
 pub struct SettleCall {
-    /// Which shard.
+    /// Target shard.
     pub shard: u32,
-    /// As sent, checked.
+    /// The validated results.
     pub item: queue::SettleItem,
-    /// Whom to tell.
+    /// Handle for sending the response.
     pub reply: SettleReply,
 }
 
-/// What a Lease stream says.
+/// An event from a Lease stream.
 pub enum LeaseCall {
-    /// A stream stands; events for it go to `to`.
+    /// A stream connected.
     Connected {
         /// First request.
         hello: v1::LeaseHello,
-        /// The stream's events.
+        /// Channel for events to send on the stream.
         to: mpsc::UnboundedSender<Outgoing>,
     },
-    /// Any request after the hello, and one of the requests that a stream may have waiting.
+    /// A request after the hello, with a permit that limits the stream's pending requests.
     Request(v1::LeaseRequest, OwnedSemaphorePermit),
     /// The stream is gone. Its lease sessions live on until they expire.
     Disconnected,
 }
 
-/// To the state thread.
+/// An event for the state thread.
 pub enum StateEvent {
     /// Entries to apply, in order, and the tickets of those that this node proposed.
     Committed {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// Index of each proposal that is committed now.
         tickets: Vec<(u64, Ticket)>,
         /// In order of index.
         entries: Vec<replica::node::Committed>,
     },
-    /// A proposal has no known index.
+    /// A proposal was rejected or its outcome is unknown.
     Failed {
-        /// Which group.
+        /// Raft group number.
         group: u32,
-        /// Which.
+        /// ID of the proposal.
         ticket: Ticket,
-        /// Why.
+        /// Reason for the failure.
         reason: ProposalFailure,
     },
-    /// This node's part in a group changed.
+    /// This node's role in a group changed.
     Role {
-        /// Which group.
+        /// Raft group number.
         group: u32,
-        /// Whether it leads.
+        /// Whether this node is the leader.
         leader: bool,
-        /// In which term.
+        /// Raft term.
         term: u64,
     },
     /// The members of a group changed with an entry.
     ConfChanged {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// Raft index.
         index: u64,
-        /// From now on.
+        /// The new membership.
         members: replica::node::Membership,
     },
     /// From Append streams.
@@ -122,77 +122,78 @@ pub enum StateEvent {
     Settles(Vec<SettleCall>),
     /// From a Lease stream.
     Lease(StreamId, LeaseCall),
-    /// From Admin and Fetch.
+    /// A request from the Admin or Fetch service.
     Ask(ShardRequest),
     /// From the Records service, for a group.
     Records(u32, RecordsCall),
-    /// A header block that a report needs was read; the work that waited for it goes on.
+    /// A message header needed for a DSN was read, so the pending work can continue.
     HeaderRead(leader::PendingHeaderRead, Bytes),
-    /// From a Lease stream's reader.
+    /// A Lease stream could not read a message body.
     Unreadable(UnreadableBody),
-    /// Where the groups shall be.
+    /// Replica placement orders from the control group.
     Orders(Vec<GroupOrder>),
-    /// The Raft thread has let a replica go.
+    /// The Raft thread has dropped a replica.
     Destroyed {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// Its peer id.
         peer: u64,
     },
-    /// The Raft thread keeps a replica that should go, because a leader counts on it; the next order asks again.
+    /// The Raft thread kept a replica marked for removal, because a leader still relies on it. The
+    /// next order retries.
     Needed {
-        /// Which group.
+        /// Raft group number.
         group: u32,
     },
-    /// What a node said to the control group's leader.
+    /// A node's status report to the control group's leader.
     NodeReport {
-        /// Which.
+        /// Node ID.
         node: u64,
-        /// An error text: it was not reached.
+        /// The report, or an error if the node was unreachable.
         report: Result<Box<v1::SteerReport>, String>,
     },
-    /// A person or the operator asks about nodes, or changes them.
+    /// A request to list or change cluster members.
     Members(MembersCall),
-    /// The operator or a person declares something.
+    /// A request to write config documents.
     Put(PutCall),
-    /// The rows of a replica that is gone were removed, or not.
+    /// Result of deleting a removed replica's rows.
     Swept(Result<usize, replica::state::StoreError>),
-    /// Rows that snapshots left behind are removed.
+    /// Result of deleting rows left over from snapshots.
     Cleaned(Result<(), replica::state::StoreError>),
-    /// The collector copied bodies, durably: their rows are to be moved, and soon flushed when room is short.
+    /// The garbage collector durably copied bodies, and their rows must be updated.
     Moved {
         /// What was copied.
         moves: replica::collect::MoveBatch,
-        /// The disk is pressed.
+        /// Whether to flush soon because disk space is low.
         hurry: bool,
     },
-    /// Where the data of an entry lies that something still refers to.
+    /// Looks up the location of an entry with live data.
     LocateBody {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// Raft index.
         index: u64,
-        /// What the log calls this replica, and where; `None`: nothing refers to it here.
+        /// Receives the replica's log ID and the location, or `None` if the entry is unreferenced.
         reply: oneshot::Sender<Option<(u32, wal::Location)>>,
     },
-    /// A damaged body was written again, durably.
+    /// A corrupt body was durably rewritten.
     BodyRepaired {
-        /// Of which replica, as the log calls it.
+        /// Log ID of the replica.
         replica: u32,
         /// Raft index.
         index: u64,
-        /// Where the damage is.
+        /// Location of the corrupt record.
         from: wal::Location,
-        /// Where it lies whole.
+        /// Location of the repaired copy.
         to: wal::Location,
-        /// Who pins the segment of `to`.
+        /// ID of the pin on the segment of `to`.
         pin: u64,
     },
-    /// Of a snapshot.
+    /// Snapshot work for the state thread.
     Snapshot {
-        /// Which group.
+        /// Raft group number.
         group: u32,
-        /// What is to be done, or is done.
+        /// The requested or completed operation.
         work: SnapshotWork,
     },
     /// A flush of the state ended.
@@ -203,157 +204,158 @@ pub enum StateEvent {
 
 /// The state thread's part in a snapshot.
 pub enum SnapshotWork {
-    /// Make one of what is durable.
+    /// Create a snapshot of the durable state.
     Make {
-        /// Peer id of who needs it.
+        /// ID of the peer that needs the snapshot.
         to: u64,
     },
     /// Install what is staged, once everything before is applied.
     Install(replica::node::SnapshotMeta),
-    /// That ended.
+    /// An installation finished.
     Installed(
         replica::node::SnapshotMeta,
         Box<Result<replica::state::CompletedImport, InstallError>>,
     ),
 }
 
-/// To the Raft thread.
+/// An event for the Raft thread.
 pub enum RaftEvent {
-    /// What became of a snapshot.
+    /// Progress of a snapshot.
     Snapshot {
-        /// Which group.
+        /// Raft group number.
         group: u32,
-        /// What.
+        /// The snapshot event.
         input: replica::node::SnapshotInput,
     },
     /// From peers, with their groups.
     Peer(Vec<(u32, raft::eraftpb::Message)>),
-    /// From the state thread; replies are for those that are answered at commit.
+    /// Proposals from the state thread.
     Propose {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// In order.
         proposals: Vec<replica::node::Proposal>,
-        /// By ticket.
+        /// Response handles, by ticket, for the proposals answered at commit.
         replies: Vec<(Ticket, AppendReply)>,
     },
     /// From the log thread, in order.
     Persisted(Vec<wal::CompletedWrite>),
-    /// Entries that the log has and the cache had not.
+    /// Uncached entries that were read from the log.
     Fetched {
-        /// Which group.
+        /// Raft group number.
         group: u32,
-        /// The fetch.
+        /// ID of the fetch request.
         id: u64,
         /// Index, context and data of each.
         entries: Vec<(u64, Bytes, Bytes)>,
     },
     /// The state is durable up to here: the log may be truncated, logically.
     Durable {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// Raft index.
         applied: u64,
     },
     /// A node's disk became full, or has room again.
     Full {
-        /// Which node.
+        /// Node ID.
         node: u64,
-        /// Whether.
+        /// Whether the disk is full.
         full: bool,
     },
-    /// A replica that this node has from now on.
+    /// Add a replica to this node.
     Create(Box<replica::node::Group>),
-    /// A replica that this node shall not have any more.
+    /// Remove a replica from this node.
     Destroy {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// Its peer id.
         peer: u64,
     },
-    /// Who the members of groups shall be.
+    /// The desired membership of each group.
     Plans(Vec<(u32, replica::node::Plan)>),
-    /// What the control group's leader wants to know of the replicas.
+    /// Requests replica status for the control group's leader.
     Report(oneshot::Sender<Vec<v1::ReplicaReport>>),
-    /// Where a committed entry of a group's log lies.
+    /// Looks up the location of a committed log entry.
     Locate {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// Raft index.
         index: u64,
         /// `None`: it is not committed, or gone from the log.
         reply: oneshot::Sender<Option<wal::Location>>,
     },
-    /// What the groups are doing.
+    /// Requests the status of all groups.
     Status(oneshot::Sender<Vec<v1::GroupStatus>>),
     /// Give all leadership away: this node is about to stop.
     HandOver,
     /// The disk failed; this replica node stops for good.
     Failed(String),
-    /// End.
+    /// Stops the thread.
     Stop,
 }
 
-/// To the log thread.
+/// An event for the log thread.
 pub enum LogEvent {
     /// To be written, in order.
     Write(Vec<wal::WriteTask>),
-    /// A group was truncated, logically: what the next segment's STATE batch says.
+    /// A group's log was logically truncated. The next STATE record persists this.
     Truncated {
-        /// Which group.
+        /// Raft group number.
         group: u32,
-        /// Of the last entry that is gone.
+        /// Index of the last truncated entry.
         index: u64,
-        /// Of the last entry that is gone.
+        /// Term of the last truncated entry.
         term: u64,
     },
-    /// Entries that a lagging follower needs and the cache has not.
+    /// Read uncached entries for a lagging follower.
     Fetch {
-        /// Which group.
+        /// Raft group number.
         group: u32,
-        /// To give back.
+        /// ID to return with the result.
         id: u64,
-        /// Where they lie.
+        /// The entries to read.
         entries: Vec<replica::node::FetchEntry>,
     },
     /// The state as of its last durable flush.
     Durable {
-        /// What lives in each segment.
+        /// Live data per segment.
         live: std::collections::BTreeMap<u64, replica::state::SegmentLiveData>,
-        /// Index up to which each replica's rows are durable, by what the log calls it.
+        /// Durably applied index of each replica, by log ID.
         applied: std::collections::BTreeMap<u32, u64>,
     },
-    /// This node does not have the replica any more; what the log calls it.
+    /// The replica with this log ID was removed from this node.
     ReplicaRemoved(u32),
-    /// A damaged body that came from another replica, to be written again.
+    /// Rewrite a corrupt body with data fetched from another replica.
     RepairBody {
-        /// What the log calls the replica.
+        /// Log ID of the replica.
         replica: u32,
         /// Raft index.
         index: u64,
-        /// Where the damage is.
+        /// Location of the corrupt record.
         from: wal::Location,
         /// The entry's data.
         data: Bytes,
     },
-    /// The durable state refers to what these pins kept. Comes after the [`LogEvent::Durable`] that says so.
+    /// Release these pins, whose data the durable state now refers to. Sent after the corresponding
+    /// [`LogEvent::Durable`].
     Unpin(Vec<u64>),
     /// Bodies of a snapshot, to be written and pinned.
     Bodies {
-        /// Whose pins: the snapshot's id.
+        /// Pin owner: the snapshot's ID.
         pin_owner: u64,
-        /// What the log calls the replica.
+        /// Log ID of the replica.
         replica: u32,
         /// Index of the entry that brought it, and its data.
         bodies: Vec<(u64, Bytes)>,
-        /// Where each lies.
+        /// Receives the location of each body.
         reply: Sender<Result<Vec<wal::Location>, wal::WriteError>>,
     },
-    /// Octets that the metadata store uses of the same disk.
+    /// Bytes of the disk used by the metadata store.
     MetadataBytes(u64),
-    /// Octets that the history uses of it.
+    /// Bytes of the disk used by the history.
     HistoryBytes(u64),
-    /// End.
+    /// Stops the thread.
     Stop,
 }
 

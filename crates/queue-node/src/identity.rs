@@ -1,7 +1,7 @@
-//! Which store this is: the `IDENTITY` file, the lock on the data directory, and the decisions of a first start.
+//! Store identity: the `IDENTITY` file, the data directory lock and cluster bootstrap decisions.
 //!
-//! A node id names a disk. The incarnation, random and made with the directory, is how a disk that was lost and
-//! replaced is told from the one that voted.
+//! A node ID identifies a disk. The incarnation, randomly generated with the directory,
+//! distinguishes a replacement disk from the one that voted.
 
 mod file;
 mod roster;
@@ -14,27 +14,27 @@ pub use queue::{ClusterId, ParseClusterIdError};
 pub use roster::Roster;
 pub use start::{FirstStart, Introduction, check_introduction, first_start};
 
-/// How far a store is in the life of its cluster.
+/// A store's cluster membership state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreState {
-    /// Its directory is new: it neither votes nor campaigns, and counts as no data.
+    /// The directory is new. The node neither votes nor campaigns, and counts as holding no data.
     Starting,
     /// Its directory is new and waits to be added to a cluster that runs.
     Joining,
-    /// It takes part.
+    /// The node is a cluster member.
     Member,
 }
 
-/// What the `IDENTITY` file says.
+/// Contents of the `IDENTITY` file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// The cluster that the store belongs to.
     pub cluster: ClusterId,
     /// The node id, 1 to 2^32-1, never used again for another disk.
     pub node: u64,
-    /// Random, made with the directory.
+    /// Random ID generated when the directory was created.
     pub incarnation: u128,
-    /// Starting or member.
+    /// Cluster membership state.
     pub state: StoreState,
     /// The number of shards that the cluster was made with.
     pub shards: u32,
@@ -42,10 +42,10 @@ pub struct Identity {
     pub known: BTreeMap<u64, u128>,
 }
 
-/// Who a message comes from, by its node id and incarnation.
+/// Result of checking a sender's node ID and incarnation against those recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Contact {
-    /// The store that has always had this node id.
+    /// The incarnation matches the recorded one.
     Known,
     /// Nothing is recorded of this node id: record it, durably, before anything is answered.
     First,
@@ -54,7 +54,7 @@ pub enum Contact {
 }
 
 impl Identity {
-    /// A store that begins; `incarnation` is random.
+    /// Creates the identity of a new store. `incarnation` must be random.
     pub fn starting(cluster: ClusterId, node: u64, incarnation: u128, shards: u32) -> Self {
         Self {
             cluster,
@@ -66,7 +66,7 @@ impl Identity {
         }
     }
 
-    /// Whether messages of `incarnation` under the id `node` are to be listened to.
+    /// Checks a sender's incarnation against the one recorded for its node ID.
     pub fn contact(&self, node: u64, incarnation: u128) -> Contact {
         match self.known.get(&node) {
             None => Contact::First,

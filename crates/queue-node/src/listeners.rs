@@ -18,10 +18,11 @@ use crate::serve::{PeerServices, Services};
 
 type Server = tokio::task::JoinHandle<()>;
 
-/// A replica that connects pings often, because it must notice a dead connection. This side only frees what such a connection holds.
+/// A replica that connects pings often, because it must notice a dead connection. This side only
+/// frees what such a connection holds.
 const PEER_PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Serves replicas until `stop`; at `cut` connections are taken no more.
+/// Serves replicas until `stop` is cancelled. Cancelling `cut` stops accepting connections.
 pub(super) fn serve_peers(
     config: &Config,
     peers: PeerServices,
@@ -45,7 +46,7 @@ pub(super) fn serve_peers(
     }))
 }
 
-/// Serves clients until `stop`; at `cut` connections are taken no more.
+/// Serves clients until `stop` is cancelled. Cancelling `cut` stops accepting connections.
 pub(super) fn serve_clients(
     config: &Config,
     services: Services,

@@ -1,20 +1,23 @@
-//! A thread's mailbox whose senders may do the thread's work themselves.
+//! A mailbox whose senders may run the worker themselves.
 //!
-//! Waking a thread costs more than most Raft events do. So the worker lies in its mailbox while nobody uses it, and a
-//! sender that finds it there handles the events at once. One thread has the worker at a time, and events are handled in
-//! the order in which they were sent. Nobody waits for the worker but its own thread, which also does what is due by the clock.
+//! Waking a thread costs more than handling most Raft events. The idle worker is therefore stored
+//! in the mailbox, and a sender that finds it there handles the events inline. Only one thread
+//! holds the worker at a time, and events are handled in order. Only the worker's dedicated thread
+//! waits for it, and that thread also runs timers.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// Events handled in one round: they share one set of messages and one write, and a sender is held up for no more.
+/// Maximum events per round. They share one write and one set of messages, and this bounds a
+/// sender's delay.
 const MAX_EVENTS_PER_ROUND: usize = 1024;
 
 /// Handles the events of a mailbox. It must not block: it also runs inside asynchronous tasks.
 pub trait Worker<E>: Send {
-    /// Handles these events, and whatever is due. Returns when it wants to run again without an event, or that it has ended.
+    /// Handles `events` and any due timers. Returns the next wake-up time, or `Break` if the worker
+    /// has stopped.
     fn round(&mut self, events: Vec<E>) -> ControlFlow<(), Instant>;
 }
 
@@ -22,7 +25,8 @@ pub trait Worker<E>: Send {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Panicked;
 
-/// See the module. Cheap to clone. Events for a worker that has ended are dropped.
+/// An event queue whose senders may run the worker inline. Cheap to clone. Events for a stopped
+/// worker are dropped.
 pub struct Mailbox<E>(Arc<Shared<E>>);
 
 struct Shared<E> {
@@ -35,7 +39,7 @@ struct Inbox<E> {
     /// `None` while a thread uses it, before it is started and after its end.
     worker: Option<Box<dyn Worker<E>>>,
     due: Instant,
-    /// The worker's own thread found it in use, and sleeps until it is back.
+    /// Whether the dedicated thread is waiting for a sender to return the worker.
     awaited: bool,
     ended: Option<Result<(), Panicked>>,
 }
@@ -62,7 +66,7 @@ impl<E> Default for Mailbox<E> {
 }
 
 impl<E> Mailbox<E> {
-    /// Has the worker's own thread handle an event.
+    /// Queues an event and wakes the worker's dedicated thread.
     pub fn send(&self, event: E) {
         self.put(event);
         self.0.changed.notify_one();
@@ -98,7 +102,7 @@ impl<E> Mailbox<E> {
         }
     }
 
-    /// Makes this thread the worker's own, until the worker ends.
+    /// Runs the current thread as the worker's dedicated thread until the worker stops.
     ///
     /// # Errors
     /// [`Panicked`].
@@ -125,7 +129,8 @@ impl<E> Mailbox<E> {
     }
 
     fn round(&self, mut inbox: MutexGuard<'_, Inbox<E>>) {
-        // Declared first, so that the worker has let go of all it holds before anybody hears of its end.
+        // Declared first so that it drops last: the worker must release its resources before its
+        // end is signalled.
         let mut end = CloseGuard(self, Some(Err(Panicked)));
         let worker = inbox.worker.take();
         let count = inbox.events.len().min(MAX_EVENTS_PER_ROUND);

@@ -1,8 +1,8 @@
-//! Replica to replica: two outgoing streams to each other node, so that heartbeats, votes and responses never wait
-//! behind megabytes of entries (cockroach#15808, tikv#442). What comes in is checked against the cluster, the node's
-//! certificate and its store's incarnation before Raft sees it.
+//! Raft transport between nodes. Each peer gets two outgoing streams, so that heartbeats, votes and
+//! responses never queue behind megabytes of entries (cockroach#15808, tikv#442). Incoming frames
+//! are checked against the cluster ID, the node's certificate and its store's incarnation.
 //!
-//! Nothing here is reliable, and nothing needs to be: Raft repeats what was lost. A queue that is full drops.
+//! Delivery is best effort, because Raft retransmits. A full queue drops messages.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -21,16 +21,16 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::directory::Directory;
 
-/// Octets of messages in one frame: what a link carries in about a millisecond.
+/// Maximum bytes of messages per frame: about a millisecond of link time.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// Messages that wait for one stream of entries: Raft itself has at most 32 in flight to a follower and group.
+/// Queue capacity of the bulk stream. Raft has at most 32 appends in flight per follower and group.
 const BULK_QUEUE: usize = 1024;
 
-/// Messages that wait for one stream of small ones.
+/// Queue capacity of the stream for small messages.
 const SMALL_QUEUE: usize = 8192;
 
-/// Octets that wait for one stream of entries; more are dropped, and sent again by Raft.
+/// Maximum bytes queued for a bulk stream. Further messages are dropped and resent by Raft.
 const BULK_BYTES_MAX: usize = 32 << 20;
 
 /// Frames handed to the HTTP/2 stream ahead of its window.
@@ -39,20 +39,21 @@ const FRAMES_AHEAD: usize = 4;
 /// Pause before a broken stream is opened again.
 const RECONNECT: Duration = Duration::from_millis(100);
 
-/// The stream of small messages says at least this often how this node is (wall clock, room on its disk).
+/// Maximum interval between frames on the small-message stream. Each carries this node's wall clock
+/// and disk status.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A replica without a connection is told after this: one that is started again is back sooner.
+/// A lost connection is logged after this long. A normal restart is quicker.
 const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// Who this node is, on every frame.
+/// This node's identity, included in every frame.
 #[derive(Clone)]
 pub struct Sender {
-    /// The cluster.
+    /// Cluster ID.
     pub cluster_id: Bytes,
-    /// This node.
+    /// Node ID.
     pub node: u64,
-    /// Of its store.
+    /// Incarnation of the node's store.
     pub incarnation: Bytes,
 }
 
@@ -74,7 +75,7 @@ struct Link {
 }
 
 impl Peers {
-    /// Without any stream yet.
+    /// Creates the transport with no streams.
     pub fn new(own: &Sender, tls: &Arc<NodeTls>, directory: &Directory) -> Peers {
         Peers {
             links: Arc::default(),
@@ -84,14 +85,15 @@ impl Peers {
         }
     }
 
-    /// How to reach a node by a connection of one's own.
+    /// Returns the route to a node, for opening a separate connection.
     pub fn route(&self, node: u64) -> Option<Route> {
         let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
         links.get(&node).map(|link| link.route.clone())
     }
 
-    /// Opens streams to `others` (node id and address; an entry for this node is skipped), and closes those to nodes that
-    /// are not named or that moved. They connect, and reconnect, by themselves. To be called inside a tokio runtime.
+    /// Opens streams to `others` (node id and address; an entry for this node is skipped), and
+    /// closes those to nodes that are not named or that moved. They connect, and reconnect, by
+    /// themselves. To be called inside a tokio runtime.
     pub fn update(&self, others: &BTreeMap<u64, String>) {
         let mut links = self.links.write().unwrap_or_else(PoisonError::into_inner);
         links.retain(|node, link| others.get(node) == Some(&link.address));
@@ -155,7 +157,7 @@ impl Peers {
     }
 }
 
-/// Another node, and who this one is to it.
+/// A peer's address, with the identity this node presents to it.
 #[derive(Clone)]
 pub struct Route {
     to: u64,
@@ -163,7 +165,7 @@ pub struct Route {
     own: Sender,
     tls: Arc<NodeTls>,
     directory: Directory,
-    /// Of both streams together.
+    /// Outage tracker shared by both streams.
     outage: Arc<Outage>,
 }
 
@@ -192,7 +194,7 @@ impl Route {
                     "no connection to a replica; trying again"
                 );
             }
-            // What waited is old by now; Raft sends what is needed.
+            // Drop stale queued messages. Raft resends what is needed.
             while let Ok(message) = mail.try_recv() {
                 subtract_queued_bytes(bytes.as_deref(), &message);
             }
@@ -203,7 +205,7 @@ impl Route {
         }
     }
 
-    /// One connection's life. `Ok`: this node ends.
+    /// Runs one connection. Returns `Ok` when this node shuts down.
     async fn stream(
         &self,
         mail: &mut mpsc::Receiver<v1::RaftMessage>,
@@ -227,7 +229,8 @@ impl Route {
             );
         }
         let mut batch = Vec::new();
-        // What this node leads goes with the small messages: at once when it changes, and again and again.
+        // Announce the groups this node leads on the small-message stream, on change and
+        // periodically.
         let mut leads = self.directory.watch_leads();
         let mut announce_at = Instant::now();
         let mut digests_at: Option<Instant> = None;
@@ -249,7 +252,8 @@ impl Route {
                 announce_at = now + STATUS_INTERVAL;
                 announced_leads = leads.borrow_and_update().clone();
             }
-            // Counted down as they leave the queue: a stream that breaks from here on loses them, and Raft repeats them.
+            // Counted down as they leave the queue: a stream that breaks from here on loses them,
+            // and Raft repeats them.
             batch.iter().for_each(|m| subtract_queued_bytes(bytes, m));
             let mut rest = std::mem::take(&mut batch).into_iter().peekable();
             loop {

@@ -1,22 +1,22 @@
-//! How many recipients a smart host may still have: pure. An hour of every day counts as a whole.
+//! Daily recipient quota of a smart host, tracked in hourly buckets. Performs no I/O.
 
 use proto::v1::{ReservedHour, ReservedRecipients};
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
-/// Hours before this one that count. A day, one more because each begins somewhere within its first, and one because delivery nodes use
-/// what they reserved up to an hour later.
+/// Number of past hours that count: 24, plus one because a day can start mid-hour, plus one because
+/// delivery nodes use a reservation up to an hour later.
 const HOURS_BEFORE: u64 = 25;
 
-/// What becomes of a wish.
+/// Result of a reservation request.
 #[derive(Debug, PartialEq)]
 pub enum Reservation {
-    /// So many recipients, and what is to be kept from now on.
+    /// The number of recipients granted, and the new state to store.
     Some(u32, ReservedRecipients),
-    /// None before this time, ms since 1970.
+    /// No quota is available before this time, in milliseconds since the Unix epoch.
     RetryAt(u64),
 }
 
-/// Up to `wanted` recipients out of `limit`.
+/// Reserves up to `wanted` recipients from the daily `limit`.
 pub fn reserve(
     mut buckets: ReservedRecipients,
     limit: u32,
@@ -25,7 +25,8 @@ pub fn reserve(
 ) -> Reservation {
     let this = now_ms / HOUR_MS;
     buckets.hours.retain(|one| one.hour + HOURS_BEFORE >= this);
-    // What a clock that ran ahead has written counts from now on, and so for one more day only.
+    // Move buckets written by a fast clock to the current hour, so they count for only one more
+    // day.
     let mut is_redated = false;
     for one in buckets.hours.iter_mut().filter(|one| one.hour > this + 1) {
         (one.hour, is_redated) = (this, true);
@@ -52,7 +53,7 @@ pub fn reserve(
     Reservation::Some(granted, buckets)
 }
 
-/// Nothing of it counts any more.
+/// Returns whether all reservations have expired.
 pub fn is_expired(buckets: &ReservedRecipients, now_ms: u64) -> bool {
     let this = now_ms / HOUR_MS;
     buckets
@@ -111,7 +112,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whenever within the next hour a node uses what it was granted.
+        /// Holds whenever in the next hour a node uses its reservation.
         #[test]
         fn no_24_hours_have_more_than_the_limit(
             wishes in proptest::collection::vec((0u64..5 * HOUR_MS, 1u32..60, 0u64..HOUR_MS), 1..80), limit in 1u32..200,

@@ -1,4 +1,4 @@
-//! The life of a queue node: it starts the threads and the services, ends them, and opens again after a full disk.
+//! Queue node lifecycle: starts and stops the threads and services, and reopens after a full disk.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -12,24 +12,26 @@ use crate::listeners::{serve_clients, serve_peers};
 use crate::runtime::{FETCHES_AT_ONCE, Handshake, StopReason, Threads, quarantine, steer};
 use crate::serve::{LocalServices, PeerRunning, PeerServices, Services};
 
-/// A replica node without space is opened again after this.
+/// Delay before reopening a replica node that ran out of space.
 const REOPEN_DELAY: Duration = Duration::from_secs(5);
 
-/// How often a store that this process had open before is found in use, in a row, before that is believed.
+/// Consecutive "store in use" errors tolerated when reopening.
 const IN_USE_MAX: u32 = 12;
 
-/// A write that finds no room for this long closes the replica node, and it opens again: what waits then is mail that
-/// nobody was promised, and behind it, in the same groups, wait the settles that would make room.
+/// If a write finds no space for this long, the replica node reopens. That drops unacknowledged
+/// mail which blocks the settles that would free space.
 const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// [`NO_SPACE_TIMEOUT`] doubles up to this while it does not help: what this replica lacks is mail that the others have.
+/// [`NO_SPACE_TIMEOUT`] doubles up to this while reopening does not help, as when the blocked mail
+/// is already on the other replicas.
 const NO_SPACE_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 
-/// Streams that still stand when a node ends are cut after this: its threads have answered everything, and answers leave
-/// in milliseconds.
+/// Grace period for open streams at shutdown. All responses are already produced and leave within
+/// milliseconds.
 const SERVER_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Runs a queue node until `shutdown`. `ready` is true while every group has a leader that this node knows.
+/// Runs a queue node until `shutdown`. `ready` is true while every group has a leader that this
+/// node knows.
 ///
 /// # Errors
 /// [`Error`]: it could not start, or it stopped for good.
@@ -55,7 +57,8 @@ pub async fn run(
                     "no space to open the metadata store; tried again in 5 s: free space on the disk"
                 );
             }
-            // What is left of the last time lets go of it in a moment; if it is another process, that is said a minute later.
+            // The previous run releases the store shortly. If another process holds it, this fails
+            // after a minute.
             Err(Error::Store(StoreError::InUse(dir))) if in_use < IN_USE_MAX && again => {
                 in_use += 1;
                 tracing::warn!(dir = %dir.display(), "the metadata store is still in use; tried again in 5 s");

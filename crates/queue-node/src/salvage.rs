@@ -1,9 +1,9 @@
-//! What can be read of the queue in a data directory that does not open any more: the last resort when there is no other
-//! copy. The directory is not changed: the metadata are copied before they are opened.
+//! Extracts queued mail from a data directory that no longer opens. This is the last resort when no
+//! other replica exists. The directory is not modified: the metadata is copied before it is opened.
 //!
-//! The metadata, as of their last flush, say which messages there were; what the log can still tell of later is applied
-//! to them. Without metadata the log alone speaks: then messages that were delivered may be among what is found, since the
-//! entries that settled them may be gone.
+//! The metadata lists the messages as of its last flush, and readable later log entries are applied
+//! on top. Without metadata only the log is used. The result may then include delivered messages,
+//! because their settle entries may be gone.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,23 +22,23 @@ use wal::{EntryKind, RealDisk, SalvageScan};
 use crate::identity::{DirError, Lock};
 use crate::runtime::track_body_locations;
 
-/// Messages looked at between two reads of the table.
+/// Messages per table read.
 const PAGE: usize = 256;
 
 /// A message that was in the queue.
 #[derive(Debug)]
 pub struct SalvagedMessage {
-    /// Its id.
+    /// The message ID.
     pub id: Ulid,
-    /// Its envelope.
+    /// The message envelope.
     pub message: Arc<Message>,
-    /// Where it still has to go.
+    /// The remaining queue items and their recipients.
     pub items: Vec<(ItemId, Arc<Item>, Vec<Arc<Recipient>>)>,
-    /// Its octets, or which of them cannot be read and why.
+    /// The message content, or a description of the part that is unreadable.
     pub body: Result<Bytes, String>,
 }
 
-/// Salvage cannot begin, or not go on.
+/// An error that prevents salvage from starting or continuing.
 #[derive(Debug, thiserror::Error)]
 pub enum SalvageError {
     /// The directory is in use, or cannot be locked.
@@ -47,21 +47,22 @@ pub enum SalvageError {
     /// A file cannot be read or written.
     #[error("{}: {source}", path.display())]
     Io {
-        /// Which.
+        /// The file's path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Not even an empty store can be made in the working directory.
+    /// An empty store cannot be created in the working directory.
     #[error(transparent)]
     Store(#[from] replica::state::StoreError),
 }
 
-/// Reads what is readable in the data directory `data`. `work` is an empty directory for copies of the metadata; the
-/// caller removes it. Each message is handed to `on_message`; what could not be read, beside bodies, is returned as texts.
+/// Calls `on_message` for each message recoverable from the directory `data`. Returns descriptions
+/// of anything unreadable other than bodies. \n`work` is an empty directory for metadata copies,
+/// which the caller removes.
 ///
 /// # Errors
-/// [`SalvageError`]; an error of `on_message` ends it too.
+/// [`SalvageError`], including any error from `on_message`.
 pub fn salvage(
     data: &Path,
     work: &Path,
@@ -74,7 +75,7 @@ pub fn salvage(
     let store = metadata(data, work, &mut problems)?;
     let mut groups: BTreeSet<u32> = store.groups();
     groups.extend(survey.groups.keys());
-    // What is left of a replica that this node gave up is not its mail.
+    // Skip leftovers of replicas that were removed from this node.
     let here = store.replicas()?;
     groups.retain(|replica| {
         group_of(*replica) != queue::control::CONTROL_GROUP && here.get(replica) != Some(&None)
@@ -91,12 +92,12 @@ pub fn salvage(
     Ok(problems)
 }
 
-/// The metadata from a copy, or an empty store where they are lost.
+/// Opens a copy of the metadata, or an empty store if it is unusable.
 fn metadata(data: &Path, work: &Path, problems: &mut Vec<String>) -> Result<Store, SalvageError> {
     let (from, copy) = (data.join("meta"), work.join("copy"));
     fs::create_dir_all(&copy).map_err(io_at(&copy))?;
     let copied = copy_all(&from, &copy.join("meta"));
-    // In a thread of its own: fjall may panic over what it did not write.
+    // Use a separate thread because fjall may panic on corrupt files.
     let open = || Store::open(&copy, StoreConfig::default()).map_err(|error| error.to_string());
     let opened = copied.map_err(|error| error.to_string()).and_then(|()| {
         let opened = std::thread::scope(|scope| scope.spawn(open).join());
@@ -121,14 +122,14 @@ fn copy_all(from: &Path, to: &Path) -> Result<(), SalvageError> {
         let (path, target) = (entry.path(), to.join(entry.file_name()));
         match entry.file_type().map_err(io_at(&path))?.is_dir() {
             true => copy_all(&path, &target)?,
-            // Journals are made long and are nearly empty: a copy may take some 64 MiB each.
+            // Journals are preallocated and nearly empty, so each copy may take about 64 MiB.
             false => drop(fs::copy(&path, &target).map_err(io_at(&path))?),
         }
     }
     Ok(())
 }
 
-/// Applies what the log knows beyond the metadata.
+/// Applies log entries that are newer than the metadata.
 fn replay(
     store: &Store,
     rows: &mut GroupState,

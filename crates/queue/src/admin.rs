@@ -1,4 +1,4 @@
-//! What a person decides: hold, release, retry, drop.
+//! Admin actions on queue items: hold, release, retry and drop.
 
 use std::sync::Arc;
 
@@ -66,7 +66,7 @@ impl Shard<'_> {
             (AdminAction::Retry, ItemState::Waiting { due }) if *due > self.now => {
                 self.requeue_or_apply_mark(id, before, item, message, self.now);
             }
-            // What is due already only waits for its turn, and its row stays as it is.
+            // An item that is already due needs no change.
             (AdminAction::Retry, ItemState::Waiting { .. }) => {}
             (AdminAction::Retry, ItemState::Leased { .. }) => return AdminOutcome::Marked,
             (

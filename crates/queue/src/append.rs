@@ -1,4 +1,5 @@
-//! Append: a message enters, once by its id; and what is remembered of those that are gone.
+//! Appends messages, deduplicating by ID, and retains the IDs of finished messages for that
+//! purpose.
 
 use mail::{Digest, Ulid};
 
@@ -9,22 +10,24 @@ use crate::{
     LeaseToken, Message, MessageFacts, MessageOutcome, Recipient, RecipientId, Report, Timestamp,
 };
 
-/// How long a finished message's id is remembered after its Append, ms of cluster time. An edge retries an id for
-/// 120 s; the rest is margin for a client library that is held up.
+/// How long a finished message's ID is retained after its Append, in ms of cluster time. An edge
+/// retries an ID for 120 s; the rest is margin for a stalled client.
 pub const DEDUPE_MS: u64 = 30 * 60 * 1000;
 
-/// Finished rows that one entry looks at: an entry appends one message, so this is more than keeps up.
+/// Maximum `finished` rows swept per log entry. An entry appends one message, so this keeps up
+/// easily.
 const SWEEP_ROWS_MAX: usize = 16;
 
-/// The sweep waits this long when it found a row that is still remembered, ms: rows are forgotten in passing, not one
-/// by one at their instant.
+/// Delay before the next sweep after it reaches an unexpired row, in ms. Rows are removed in
+/// batches, not at their exact expiry.
 const SWEEP_PAUSE_MS: u64 = 1000;
 
-/// How much younger than its ULID a message may be for the sweep in order of ULIDs to wait for it, ms. Older ids (a
-/// body that came in for hours) go by way of `forgets`, else one of them would hold up the sweep.
+/// Maximum lag between a message's ULID time and its Append for the ULID-ordered sweep to wait for
+/// it, in ms. Older IDs (such as an upload that took hours) go through `forgets`, so that they
+/// cannot block the sweep.
 const SWEEP_WAIT_MS: u64 = 2 * 60 * 1000;
 
-/// What makes a message, from a client or as a report.
+/// The inputs for creating a message, from a client or as a DSN.
 pub(crate) struct NewMessage<'a> {
     pub(crate) facts: &'a MessageFacts,
     pub(crate) body: Vec<Extent>,
@@ -40,7 +43,7 @@ impl Shard<'_> {
         if let Some(digest) = self.known_digest(facts.message) {
             let message = facts.message;
             self.drop_upload(message);
-            // The first body is kept, whatever comes after it under the same id.
+            // The first body wins over any later one with the same ID.
             self.emit(match digest == facts.digest {
                 true => Effect::AlreadyQueued { message },
                 false => Effect::Conflict { message },
@@ -58,7 +61,8 @@ impl Shard<'_> {
             }
             chunks => match self.take_upload(facts.message, chunks, content_size(facts)) {
                 Some(content) => {
-                    // The head is the data of this entry: the content was stored before it was known.
+                    // This entry's data is the head (the relay's prepended header fields). The
+                    // content was stored before the head was known.
                     let length = facts.head.map_or(0, |head| u64::from(head.size));
                     let (index, offset) = (self.index, 0);
                     let mut body = self.retain_extent(Extent {
@@ -86,9 +90,9 @@ impl Shard<'_> {
         });
     }
 
-    /// Writes the reports of an entry: each is a message of its own, about `about`.
+    /// Queues each DSN in `reports` as its own message. `about` is the original message.
     pub(crate) fn append_reports(&mut self, reports: &[Report], about: &Message) {
-        // RFC 5321 6.1: no report about a report, and none to the null path.
+        // RFC 5321 6.1: never send a DSN about a DSN, or to the null path.
         if about.is_report || about.return_path.is_empty() {
             return;
         }
@@ -112,7 +116,7 @@ impl Shard<'_> {
         }
     }
 
-    /// The digest of a message that lives or is remembered.
+    /// Returns the digest of a queued or recently finished message.
     pub(crate) fn known_digest(&mut self, id: Ulid) -> Option<Digest> {
         if let Some(message) = self.rows.messages().get(&id) {
             return Some(message.digest);
@@ -123,7 +127,7 @@ impl Shard<'_> {
             .map(|finished| finished.digest)
     }
 
-    /// From now on these octets of this entry are referred to.
+    /// Marks this extent of the log entry as referenced.
     fn retain_extent(&mut self, extent: Extent) -> Vec<Extent> {
         if extent.length == 0 {
             return Vec::new();
@@ -165,7 +169,7 @@ impl Shard<'_> {
             origin: facts.origin.clone(),
             trace_context: facts.trace_context.clone(),
             dsn: facts.dsn.clone().or_else(|| {
-                // Whoever looks for the wishes of a recipient finds by this that there are some.
+                // A message-level `dsn` value signals that some recipient has DSN parameters.
                 let any = facts.items.iter().any(|item| !item.dsn.is_empty());
                 any.then(Default::default)
             }),
@@ -266,7 +270,7 @@ impl Shard<'_> {
         }
     }
 
-    /// Keeps the id of a finished message, as long as its Append is young.
+    /// Retains a finished message's ID for deduplication, unless its dedupe window has passed.
     pub(crate) fn retain_for_dedupe(
         &mut self,
         id: Ulid,
@@ -300,8 +304,9 @@ impl Shard<'_> {
         );
     }
 
-    /// Forgets a bounded number of finished messages. Two cursors that only go forward, so no deleted row is ever
-    /// walked over: most rows are found in order of their ULIDs, the others by `forgets`.
+    /// Removes a bounded number of expired `finished` rows. Both cursors only move forward, so
+    /// deleted rows are never rescanned. Most rows are found in ULID order, the rest through
+    /// `forgets`.
     pub(crate) fn sweep(&mut self) {
         if self.now < self.state.sweep_at {
             return;
@@ -351,13 +356,13 @@ impl Shard<'_> {
     }
 }
 
-/// Octets of what the client sent.
+/// Returns the size in bytes of the content sent by the client, without the relay's head.
 fn content_size(facts: &MessageFacts) -> u64 {
     let head = facts.head.map_or(0, |head| head.size);
     facts.size.saturating_sub(u64::from(head))
 }
 
-/// Whether the sweep in order of ULIDs passes by this row.
+/// Whether the ULID-ordered sweep skips this row.
 fn out_of_order(id: Ulid, forget: Timestamp) -> bool {
     forget > Timestamp(id.timestamp_ms()).plus(DEDUPE_MS + SWEEP_WAIT_MS)
 }

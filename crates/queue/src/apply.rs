@@ -1,4 +1,4 @@
-//! One entry, applied: which transition a command is, and what all transitions share.
+//! Applies one log entry: dispatches its command and holds the context shared by all transitions.
 
 use events::Event;
 use mail::Ulid;
@@ -8,8 +8,8 @@ use crate::{Command, Effect, LeaseSessionId, LogEntry, Rows, ShardState, Timesta
 
 /// Applies the entry at `index`.
 ///
-/// Total and deterministic: whatever the command says (unknown items, commands that were applied before, lease
-/// sessions of others), the rows stay consistent and the effects are the same on every replica.
+/// Total and deterministic. For any command, including unknown items, replays and other nodes'
+/// lease sessions, the rows stay consistent and the effects are the same on every replica.
 pub fn apply(rows: &mut impl Rows, index: u64, facts: &LogEntry) -> Vec<Effect> {
     apply_entry(rows, index, facts, None)
 }
@@ -32,7 +32,7 @@ fn apply_entry(
     recorder: Option<Recorder<'_>>,
 ) -> Vec<Effect> {
     let mut state = rows.shard();
-    // Cluster time never runs back, whatever a leader wrote.
+    // Cluster time is monotonic, regardless of what a leader wrote.
     state.time = state.time.max(facts.time);
     let mut shard = Shard {
         rows,
@@ -49,14 +49,15 @@ fn apply_entry(
     effects
 }
 
-/// One entry's view of the shard. The transitions are its methods, one file a verb.
+/// The shard's state while one entry is applied. The transitions are its methods, with one file per
+/// operation.
 pub(crate) struct Shard<'a> {
     pub(crate) rows: &'a mut dyn Rows,
-    /// Of the entry.
+    /// Raft index of the entry.
     pub(crate) index: u64,
     /// Cluster time of the entry.
     pub(crate) now: Timestamp,
-    /// Written back at the end.
+    /// Working copy of the shard's state row, written back after the entry.
     pub(crate) state: ShardState,
     pub(crate) effects: Vec<Effect>,
     /// `None` if no events are wanted.
@@ -77,7 +78,7 @@ impl Shard<'_> {
             Command::Report(report) => self.report(report),
             Command::Admin(admin) => self.administer(admin),
             Command::Records(batch) => self.write_records(batch),
-            // It stands in the log; the rows do not change.
+            // A note is only recorded in the log and changes no rows.
             Command::Note { .. } => {}
             Command::SetVersion { version } => self.set_version(*version),
             Command::VerifyDigest { from, rows } => self.emit(Effect::DigestRequested {
@@ -96,7 +97,7 @@ impl Shard<'_> {
     }
 }
 
-/// The id right after `id`; the last one is its own successor.
+/// Returns the ID following `id`, saturating at the maximum.
 pub(crate) fn next_ulid(id: Ulid) -> Ulid {
     Ulid::from_bytes(
         u128::from_be_bytes(id.to_bytes())
@@ -106,7 +107,7 @@ pub(crate) fn next_ulid(id: Ulid) -> Ulid {
 }
 
 impl Timestamp {
-    /// This instant and `ms` milliseconds.
+    /// Adds `ms` milliseconds, saturating.
     pub fn plus(self, ms: u64) -> Timestamp {
         Timestamp(self.0.saturating_add(ms))
     }

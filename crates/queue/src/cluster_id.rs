@@ -1,4 +1,4 @@
-//! The id of a queue.
+//! The cluster ID type.
 
 use std::fmt;
 use std::str::FromStr;

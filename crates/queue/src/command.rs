@@ -1,4 +1,4 @@
-//! What the leader decided: facts only.
+//! The commands in a shard's log. They carry only the results of the leader's decisions.
 
 use std::sync::Arc;
 
@@ -7,19 +7,22 @@ use mail::{BodyDigest, Destination, Digest, HeadDigest, MessageDsn, RecipientDsn
 use crate::RecordBatch;
 use crate::planted::{Mutation as Bug, planted};
 
-/// Cluster time, or another instant, in milliseconds since the Unix epoch. Due times compare only with cluster time.
+/// Cluster time, or another instant, in milliseconds since the Unix epoch. Due times compare only
+/// with cluster time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Debug)]
 pub struct Timestamp(pub u64);
 
-/// A shard's lease session of one delivery node: the Raft index of the entry that opened it.
+/// Identifies one delivery node's lease session on a shard. Equals the Raft index of the entry that
+/// opened it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct LeaseSessionId(pub u64);
 
-/// The fencing number of a grant: the Raft index of the entry that granted.
+/// The fencing token of a lease grant. Equals the Raft index of the granting entry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct LeaseToken(pub u64);
 
-/// One message to one destination: what is leased, settled and retried.
+/// Identifies a queue item: one message to one destination. Items are the unit of leasing, settling
+/// and retrying.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct ItemId {
     /// The message.
@@ -28,117 +31,121 @@ pub struct ItemId {
     pub number: u32,
 }
 
-/// An entry as `apply` sees it.
+/// A decoded log entry, the input to `apply`.
 #[derive(Clone, PartialEq, Debug)]
 pub struct LogEntry {
     /// Cluster time that the leader gave to this entry.
     pub time: Timestamp,
-    /// What it decided.
+    /// The command to apply.
     pub command: Command,
 }
 
-/// Every change of the state machine.
+/// A change to a shard's state machine.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Command {
-    /// A message enters.
+    /// Adds a message to the queue.
     Append(Box<Append>),
-    /// A part of the body of a big message; only [`Command::Append`] creates the message.
+    /// Stores one chunk of a large message's body. Only [`Command::Append`] creates the message.
     BodyChunk {
-        /// The message that is to come.
+        /// ID of the message being uploaded.
         message: Ulid,
-        /// Position of the part, from 0.
+        /// Zero-based chunk number.
         seq: u32,
-        /// Octets.
+        /// Chunk size in bytes.
         size: u32,
     },
-    /// Uploads whose last chunk is too long ago.
+    /// Discards uploads that have been idle too long.
     ExpireUpload {
-        /// Their ids.
+        /// Message IDs of the uploads.
         messages: Vec<Ulid>,
     },
-    /// A delivery node begins, or begins anew.
+    /// Opens a lease session for a delivery node that started or restarted.
     OpenSession(OpenSession),
-    /// What gathered in one window of a few milliseconds.
+    /// Keepalives, lease grants and extensions batched over a few milliseconds.
     LeaseBatch(LeaseBatch),
-    /// A lease session was not heard of for its time to live.
+    /// Ends a lease session that sent no keepalive within its TTL.
     ExpireSession {
-        /// Which.
+        /// The session to expire.
         session: LeaseSessionId,
-        /// When items that lost an attempt before are due again; the first loss is due at once.
+        /// Due time for items that have lost an attempt before. After its first lost attempt, an
+        /// item is due immediately.
         retry: Timestamp,
     },
-    /// Results.
+    /// Records delivery results.
     Settle(Vec<SettleItem>),
-    /// A delay notice or the expiry of an item that is not Leased.
+    /// Sends a delay notification for, or expires, an item that is not leased.
     ItemTimer(ItemTimer),
-    /// The sender hears what became of recipients. Since version 4: before, the entry that ended them held its report.
+    /// Queues a DSN about a message's recipients. Since version 4; in earlier versions the entry
+    /// that ends the recipients carries the DSN.
     Report(MessageReport),
-    /// A person's decision.
+    /// Applies an admin action to items.
     Admin(Admin),
     /// Records are written and deleted. Since version 5.
     Records(RecordBatch),
-    /// A remark for the record.
+    /// An audit note that changes no state.
     Note {
-        /// Who.
+        /// The note's author.
         actor: Arc<str>,
-        /// What.
+        /// The note's text.
         text: Arc<str>,
     },
-    /// From the next entry on the state machine behaves as this version; see [`crate::version`]. Never goes back.
+    /// Sets the state machine version from the next entry on. The version never decreases. See
+    /// [`crate::version`].
     SetVersion {
         /// See [`crate::version::NEWEST`].
         version: u32,
     },
-    /// Every replica digests the same rows at this entry, so that they can be compared. The rows do not change.
+    /// Makes every replica hash the same rows at this entry for comparison. Changes no rows.
     VerifyDigest {
-        /// Where the rows begin, as the driver understands it; empty: with the first.
+        /// Start position, interpreted by the driver. Empty means the first row.
         from: Arc<[u8]>,
-        /// How many rows at most.
+        /// Maximum number of rows.
         rows: u32,
     },
 }
 
-/// What the edge knows of a message; kept with it for its whole life.
+/// A message's envelope and metadata as supplied by the edge. Kept for the message's lifetime.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MessageFacts {
-    /// Its id, made by the edge.
+    /// The message ID, generated by the edge.
     pub message: Ulid,
-    /// The namespace that admitted it.
+    /// The namespace that accepted the message.
     pub tenant: Arc<str>,
-    /// The name that a RelayDomain or account gives its mail.
+    /// The mail class assigned by a RelayDomain or account.
     pub class: Arc<str>,
-    /// -9 to 9 (RFC 6710).
+    /// Priority from -9 to 9 (RFC 6710).
     pub priority: i8,
-    /// Empty: the null path.
+    /// The envelope sender. Empty for the null path.
     pub return_path: Arc<str>,
-    /// One an item; the number is the position.
+    /// The queue items. An item's number is its index.
     pub items: Vec<ItemFacts>,
-    /// Octets of the body.
+    /// Body size in bytes.
     pub size: u64,
-    /// Of the body; where there is a `head`, of what follows it.
+    /// Digest of the body, excluding the `head` if there is one.
     pub digest: Digest,
-    /// What the relay put before the content, apart. Since version 4.
+    /// Size and digest of the header fields that the relay prepended. Since version 4.
     pub head: Option<HeadDigest>,
-    /// Octets of the header block, with its empty line.
+    /// Size of the header block in bytes, including the blank line.
     pub header_size: u32,
     /// BODY=8BITMIME was declared.
     pub eight_bit: bool,
     /// SMTPUTF8 was declared.
     pub smtputf8: bool,
-    /// 0: the body is the data of the entry; else the count of its chunks.
+    /// Number of body chunks, or 0 if the body is the entry's data.
     pub chunks: u32,
-    /// Who brought it.
+    /// Where the message came from.
     pub origin: Arc<Origin>,
     /// W3C traceparent.
     pub trace_context: Arc<str>,
-    /// The edge's wall clock, for people.
+    /// Arrival time by the edge's wall clock, for display.
     pub arrived: Timestamp,
-    /// What the sender wants to be told (RFC 3461); `None`: it said nothing, of no recipient either. Since version 4.
+    /// The sender's DSN parameters (RFC 3461). `None` if there are none for the message or any
+    /// recipient. Since version 4.
     pub dsn: Option<Arc<MessageDsn>>,
 }
 
 impl MessageFacts {
-    /// What its body must be.
+    /// Returns the expected digest of the body.
     pub fn body_digest(&self) -> BodyDigest {
         BodyDigest {
             head: self.head,
@@ -146,8 +153,8 @@ impl MessageFacts {
         }
     }
 
-    /// Whether the data of its Append has the stated digests. The data is the whole body, or only the head if the content came in
-    /// chunks.
+    /// Whether the Append's data matches the stated digests. The data is the whole body, or only
+    /// the head if the content came in chunks.
     pub fn matches_data(&self, data: &[u8]) -> bool {
         let mut wanted = self.body_digest();
         if planted(Bug::HeadUnchecked)
@@ -165,261 +172,274 @@ impl MessageFacts {
 /// The recipients that one transaction can serve, at most [`RECIPIENTS_PER_ITEM_MAX`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct ItemFacts {
-    /// Where.
+    /// The destination.
     pub destination: Destination,
-    /// To whom.
+    /// The recipient addresses.
     pub recipients: Vec<Arc<str>>,
-    /// Whose mail it is, where it is not the message's tenant, class and principal. Since version 4.
+    /// Overrides the message's tenant, class and principal for this item. Since version 4.
     pub owner: Option<Arc<Owner>>,
-    /// It begins Held, for this reason. Since version 4.
+    /// If set, the item starts out held, for this reason. Since version 4.
     pub hold: Option<Arc<str>>,
-    /// What the sender wants to be told of recipients, by their position, where it said so. Since version 4.
+    /// DSN parameters of the recipients that have any, by recipient index. Since version 4.
     pub dsn: Vec<(u32, Arc<RecipientDsn>)>,
 }
 
-/// On whose account mail is taken.
+/// The tenant, class and principal to which mail is attributed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Owner {
-    /// The namespace that admitted it.
+    /// The namespace that accepted the mail.
     pub tenant: Arc<str>,
-    /// What the delivery pools choose by.
+    /// The mail class, which delivery pools select on.
     pub class: Arc<str>,
-    /// The account, certificate or network that had the right to relay; empty: anybody may send to the recipient.
+    /// The account, certificate or network that was allowed to relay. Empty if anyone may send to
+    /// the recipient.
     pub principal: Arc<str>,
 }
 
-/// RFC 5321 4.5.3.1.8: a server takes at least 100 recipients a transaction, so no next hop refuses for the count.
+/// Maximum recipients per item. Servers must accept at least 100 per transaction (RFC 5321
+/// 4.5.3.1.8).
 pub const RECIPIENTS_PER_ITEM_MAX: usize = 100;
 
-/// Who brought a message, for events and traces.
+/// Where a message came from, for events and traces.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Origin {
-    /// Header Message-ID, at most 250 octets.
+    /// The Message-ID header field, at most 250 bytes.
     pub message_id: String,
-    /// The sender's own word for it.
+    /// A tag chosen by the sender.
     pub tag: String,
-    /// At most 512 octets.
+    /// Message metadata, at most 512 bytes.
     pub meta: String,
-    /// IP address and port.
+    /// The client's IP address and port.
     pub client_address: String,
-    /// What it called itself.
+    /// The client's HELO or EHLO name.
     pub helo: String,
-    /// The account, certificate or network that had the right to relay.
+    /// The account, certificate or network that was allowed to relay.
     pub principal: String,
-    /// Where it came in.
+    /// The listener that received the message.
     pub listener: String,
-    /// Empty: in clear.
+    /// The TLS version. Empty for plaintext.
     pub tls_version: String,
-    /// Empty: in clear.
+    /// The TLS cipher. Empty for plaintext.
     pub tls_cipher: String,
     /// The edge node's name.
     pub edge: String,
 }
 
-/// A message enters.
+/// The command that adds a message to the queue.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Append {
-    /// As the edge sent them.
+    /// The envelope and metadata as sent by the edge.
     pub facts: MessageFacts,
-    /// When what is left of it fails.
+    /// When any undelivered recipients fail.
     pub expires: Timestamp,
-    /// When the sender is told of the delay; `None`: never.
+    /// When to send a delay notification, or `None` for never.
     pub notice: Option<Timestamp>,
-    /// Express lane: grants in the same entry. Ignored where the message exists, the lease session is gone, or the item is unknown.
+    /// Leases granted in the same entry, as a fast path. Ignored if the message already exists, the
+    /// lease session is gone or the item is unknown.
     pub grant_to: Vec<ExpressGrant>,
 }
 
-/// A grant inside an Append.
+/// A lease grant inside an Append.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct ExpressGrant {
     /// Number of the item.
     pub number: u32,
-    /// To whom.
+    /// The lease session that receives the item.
     pub session: LeaseSessionId,
-    /// Cluster time at which the leader asks whether the node still works on it.
+    /// Cluster time at which the leader checks whether the node is still working on the item.
     pub deadline: Timestamp,
 }
 
-/// A delivery node begins, or begins anew.
+/// The command that opens a lease session for a delivery node that started or restarted.
 #[derive(Clone, PartialEq, Debug)]
 pub struct OpenSession {
     /// The node's name.
     pub node: Arc<str>,
-    /// Of the delivery process. Under one `boot_id` a later process compares greater.
+    /// Identifies the delivery process. Within one `boot_id`, a later process compares greater.
     pub incarnation: [u8; 16],
-    /// Of this request within the process: rises. A request that comes after a later one is void.
+    /// Increasing request number within the process. A request that arrives after a later one is
+    /// ignored.
     pub sequence: u64,
-    /// Of the kernel that it runs on: a same one proves by the data directory's lock that the older process is dead.
+    /// Boot ID of the node's kernel. If it is unchanged, the data directory lock proves that the
+    /// older process is dead.
     pub boot_id: Arc<str>,
-    /// Items past the final dot: they stay leased, now under the new lease session.
+    /// Items whose final dot was sent. They stay leased, under the new session.
     pub past_dot: Vec<ItemId>,
-    /// Items that were not: due at once, no attempt counted.
+    /// Items whose final dot was not sent. They become due immediately, with no attempt counted.
     pub handed_back: Vec<ItemId>,
-    /// As in [`Command::ExpireSession`], for what the older lease session held beyond these lists.
+    /// Due time for the old session's items that are in neither list, as in
+    /// [`Command::ExpireSession`].
     pub retry: Timestamp,
 }
 
-/// Keepalives, grants and extensions of one window.
+/// Keepalives, lease grants and lease extensions batched into one entry.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct LeaseBatch {
-    /// Lease sessions heard of.
+    /// Lease sessions that sent a keepalive.
     pub keepalives: Vec<LeaseSessionId>,
-    /// Who gets what.
+    /// New lease grants, by session.
     pub grants: Vec<GrantBatch>,
-    /// Whose deadlines move; never a token.
+    /// Lease deadline extensions. Tokens do not change.
     pub extends: Vec<GrantBatch>,
 }
 
 /// Items for one lease session.
 #[derive(Clone, PartialEq, Debug)]
 pub struct GrantBatch {
-    /// Whose.
+    /// The lease session.
     pub session: LeaseSessionId,
-    /// What, and until when (cluster time).
+    /// The items, each with its lease deadline in cluster time.
     pub items: Vec<(ItemId, Timestamp)>,
 }
 
-/// The results of one attempt, with what the leader decided of them.
+/// The results of one delivery attempt, and the leader's retry decision.
 #[derive(Clone, PartialEq, Debug)]
 pub struct SettleItem {
-    /// Which.
+    /// The queue item.
     pub item: ItemId,
-    /// The grant that the results come from.
+    /// Token of the lease under which the attempt ran.
     pub token: LeaseToken,
-    /// Its lease session.
+    /// The lease session of that attempt.
     pub session: LeaseSessionId,
-    /// Handed back unattempted: due at once, counts nothing. With `retry` it was denied (the node says that it does not
-    /// hold it): counts as a lost attempt, as in [`Command::ExpireSession`].
+    /// The item was returned without an attempt, so it is due immediately and nothing is counted.
+    /// If `retry` is also set, the node denies holding it, which counts as a lost attempt as in
+    /// [`Command::ExpireSession`].
     pub release: bool,
-    /// One a recipient that was tried.
+    /// One result per attempted recipient.
     pub results: Vec<RecipientResult>,
-    /// When the rest is due again. `None`: `give_up`, or nothing is left.
+    /// When the remaining recipients are due again. `None` if `give_up` is set or none remain.
     pub retry: Option<Timestamp>,
-    /// The rest fails now (expired): `reports` tells of it.
+    /// Whether the remaining recipients fail now because the message expired. `reports` holds the
+    /// bounce.
     pub give_up: bool,
-    /// Written only if this settle turned a recipient to failed.
+    /// DSNs, queued only if this settle fails a recipient.
     pub reports: Vec<Report>,
 }
 
-/// What became of one recipient in one attempt.
+/// The outcome for one recipient in one attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The next hop took it. Sticky.
+    /// The next hop accepted the recipient. Never overridden.
     Delivered,
-    /// To be tried again.
+    /// Temporary failure, to be retried.
     Deferred,
-    /// For good.
+    /// Permanent failure.
     Failed,
 }
 
 /// The result of one recipient.
 #[derive(Clone, PartialEq, Debug)]
 pub struct RecipientResult {
-    /// Position in the item.
+    /// Index of the recipient in the item.
     pub recipient: u32,
-    /// What became of it.
+    /// The outcome.
     pub verdict: Verdict,
     /// Reply code; 0: there was no reply.
     pub code: u16,
-    /// RFC 3463, as text; may be empty.
+    /// Enhanced status code (RFC 3463). May be empty.
     pub enhanced: Arc<str>,
-    /// At most [`RESULT_TEXT_MAX`] octets.
+    /// Reply or error text, at most [`RESULT_TEXT_MAX`] bytes.
     pub text: Arc<str>,
     /// Name of the host that answered.
     pub remote_host: Arc<str>,
-    /// Its address and port.
+    /// The host's address and port.
     pub remote_address: Arc<str>,
-    /// TLS version and how it was verified; empty: in clear.
+    /// TLS version and verification method. Empty for plaintext.
     pub tls: Arc<str>,
-    /// Milliseconds until the connection stood.
+    /// Time to establish the connection, in ms.
     pub connect_ms: u32,
-    /// Milliseconds of the whole attempt.
+    /// Duration of the whole attempt, in ms.
     pub total_ms: u32,
-    /// Selectors that signed.
+    /// DKIM selectors used for signing.
     pub dkim_selectors: Vec<Arc<str>>,
-    /// No host took a session, so none was offered the message: not counted as an attempt at the recipient.
+    /// No host accepted a session, so the message was never offered. Does not count as an attempt
+    /// for the recipient.
     pub never_reached: bool,
-    /// The connection was lost after the final dot: it may have been taken.
+    /// The connection was lost after the final dot, so the message may have been accepted.
     pub ambiguous: bool,
-    /// The next hop took the wishes of the sender (RFC 3461) with the message: it tells of the success.
+    /// The DSN parameters (RFC 3461) were passed to the next hop, which is now responsible for
+    /// success notifications.
     pub dsn_passed: bool,
-    /// The host is a smart host. This field and the next two serve only events, and are not stored in rows.
+    /// The host is a smart host. This field and the next two serve only events, and are not stored
+    /// in rows.
     pub smart_host: bool,
-    /// Why the recipient was refused.
+    /// Why the recipient was rejected.
     pub reason: Option<events::Reason>,
     /// Nothing was sent, because the recipient is on the suppression list.
     pub suppressed: bool,
 }
 
-/// Longest text of a result, octets: it is a row of its own, and rows stay below 1 KiB.
+/// Maximum size of a result's text in bytes. Each result is its own row, and rows stay below 1 KiB.
 pub const RESULT_TEXT_MAX: usize = 512;
 
-/// A delivery report, composed by the leader: a message of its own in the same shard.
+/// A DSN composed by the leader, queued as a separate message in the same shard.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Report {
-    /// Null return path, one item.
+    /// The DSN's envelope, with a null return path and one item.
     pub facts: MessageFacts,
-    /// Where its body begins in the entry's data; it has `facts.size` octets.
+    /// Offset of the DSN's body in the entry's data. The body is `facts.size` bytes long.
     pub offset: u64,
-    /// When it fails (silently: a report is never reported on).
+    /// When the DSN expires. It fails silently, since a DSN never triggers another.
     pub expires: Timestamp,
 }
 
-/// A delay notice or an expiry.
+/// A delay notification or expiry for one item.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ItemTimer {
-    /// Which.
+    /// The queue item.
     pub item: ItemId,
-    /// The item fails; else its sender is told of the delay.
+    /// If true, the item expires. Otherwise the sender gets a delay notification.
     pub expire: bool,
-    /// What is told.
+    /// The DSNs to queue.
     pub reports: Vec<Report>,
 }
 
-/// What the sender of a message hears, in one report for all its recipients.
+/// One DSN that covers several recipients of a message.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MessageReport {
-    /// Which.
+    /// The original message.
     pub message: Ulid,
-    /// Its items that wait are late; else recipients have ended.
+    /// True for a delay notification about waiting items, false for final outcomes.
     pub delayed: bool,
-    /// Of whom is told. Where one of them is not as the leader saw it, the entry changes nothing.
+    /// The recipients covered. If any is no longer in the state the leader saw, the entry changes
+    /// nothing.
     pub items: Vec<ReportedItem>,
-    /// What is told.
+    /// The DSNs to queue.
     pub reports: Vec<Report>,
 }
 
-/// Recipients of one item.
+/// The recipients of one item that a DSN covers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReportedItem {
     /// Number of the item within the message.
     pub number: u32,
-    /// Their positions; of a late item none, as all of them are.
+    /// Recipient indices. Empty for a delay notification, which covers all of them.
     pub recipients: Vec<u32>,
 }
 
-/// What a person can do with items.
+/// An administrator's action on queue items.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AdminAction {
-    /// Keep it back. A Leased item gets a mark that acts at settle or release; a success still counts.
+    /// Holds the item. For a leased item this takes effect at settle or release, and a successful
+    /// delivery still counts.
     Hold,
     /// End a hold.
     Release,
-    /// Due now.
+    /// Makes the item due now.
     Retry,
-    /// Delete without a report.
+    /// Deletes the item without a bounce.
     Drop,
 }
 
-/// A person's decision.
+/// The command that applies an admin action to items.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Admin {
-    /// What.
+    /// The action.
     pub action: AdminAction,
-    /// To what.
+    /// The target items.
     pub items: Vec<ItemId>,
-    /// Who.
+    /// Who requested the action.
     pub actor: Arc<str>,
-    /// Why.
+    /// The stated reason.
     pub reason: Arc<str>,
 }

@@ -1,11 +1,12 @@
-//! What is declared: documents of the control group, octets under a key that nobody here reads.
+//! The control group's store of config documents: opaque bytes under a key.
 //!
-//! A key belongs to the writer that made it. A writer says with each Put which of its own Puts was the last that it knows, so
-//! two processes that write as one do not undo each other unawares; and a Put that comes twice (its answer was lost) is known
-//! by its digest and answered as before. The Raft index of the entry is the revision that it makes.
+//! A key belongs to the writer that created it. Each Put names the writer's previous revision, so
+//! two processes sharing a writer name cannot silently overwrite each other. A repeated Put, sent
+//! because its response was lost, is recognized by its digest and gets the same response. A Put's
+//! revision is the Raft index of its entry.
 //!
-//! Nodes follow by revision. What went is remembered for those who were away for a moment; who was away for longer, or whose
-//! revision is of no history that is known here, gets all again.
+//! Nodes watch by revision. Recent deletions are retained so that a briefly disconnected node can
+//! catch up. A node that was away longer, or has an unknown revision, gets a full snapshot.
 
 mod follow;
 mod refusal;
@@ -18,24 +19,27 @@ use bytes::Bytes;
 pub use follow::{Change, Cursor};
 pub use refusal::PutRefusal;
 
-/// Documents that the control group keeps: ten thousand domains with a few keys each, and room. With [`TOTAL_BYTES_MAX`] it bounds
-/// what every node that has a replica keeps in memory.
+/// Maximum number of documents: 10,000 domains with a few keys each, plus headroom. Together with
+/// [`TOTAL_BYTES_MAX`], it bounds each replica's memory use.
 pub const DOCUMENTS_MAX: usize = 65_536;
-/// Octets of keys and bodies of all documents.
+/// Maximum total bytes of all keys and bodies.
 pub const TOTAL_BYTES_MAX: usize = 64 << 20;
-/// Octets of a key: `Kind/namespace/name`.
+/// Maximum bytes in a key (`Kind/namespace/name`).
 pub const KEY_BYTES_MAX: usize = 256;
-/// Octets of a body.
+/// Maximum bytes in a body.
 pub const BODY_BYTES_MAX: usize = 32 << 10;
-/// Upserts and deletes of one Put: applying it holds up the node's other groups for a millisecond or two.
+/// Maximum upserts and deletes per Put. Applying it stalls the node's other groups for a
+/// millisecond or two.
 pub const PUT_DOCUMENTS_MAX: usize = 1_000;
-/// Octets of a Put's keys and bodies: with what frames them they fit into an entry's context (256 KiB).
+/// Maximum bytes of keys and bodies per Put, so that they fit in an entry's context (256 KiB) with
+/// framing.
 pub const PUT_OCTETS_MAX: usize = 192 << 10;
-/// Writers that the control group keeps: one for each operator, and a few people.
+/// Maximum number of writers: one per operator, plus a few people.
 pub const WRITERS_MAX: usize = 64;
-/// Octets of a writer's name.
+/// Maximum bytes in a writer's name.
 pub const WRITER_BYTES_MAX: usize = 128;
-/// Documents that went and are remembered, so that who was away for a moment need not get all.
+/// Maximum deletions retained, so that a briefly disconnected watcher does not need a full
+/// snapshot.
 pub const TOMBSTONES_MAX: usize = 10_000;
 
 /// Which nodes get a document.
@@ -45,24 +49,24 @@ pub enum Audience {
     All,
     /// Edge nodes.
     Edge,
-    /// Delivery nodes, and nobody else at all: secrets.
+    /// Delivery nodes only. Used for secrets.
     Delivery,
     /// Queue nodes.
     Queue,
 }
 
-/// One declared thing.
+/// A config document.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Document {
-    /// Names it.
+    /// The document's key.
     pub key: Arc<str>,
-    /// Of the resource that it was made of; 0 for files.
+    /// Generation of the source resource, or 0 for files.
     pub generation: u64,
-    /// Who gets it.
+    /// Which nodes receive the document.
     pub audience: Audience,
-    /// Of the body.
+    /// SHA-256 of the body.
     pub sha256: [u8; 32],
-    /// Nobody here reads it.
+    /// The body, opaque to the queue.
     pub body: Bytes,
 }
 
@@ -72,79 +76,79 @@ impl Document {
     }
 }
 
-/// A writer's change: all of it or nothing.
+/// An atomic config change by one writer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Put {
-    /// Who writes.
+    /// The writer's name.
     pub writer: Arc<str>,
     /// Revision of this writer's last accepted Put; 0: there was none.
     pub expected: u64,
-    /// Documents that come, or come in the place of others.
+    /// Documents to add or replace.
     pub upserts: Vec<Document>,
-    /// Keys that go.
+    /// Keys to delete.
     pub deletes: Vec<Arc<str>>,
-    /// This writer's other documents go: those that no Put named since `since`.
+    /// Whether to delete this writer's documents that no Put has listed from revision `since` on.
     pub complete: bool,
-    /// With `complete`: revision of the first Put of the set; 0: this one is all of it.
+    /// With `complete`, the revision of the first Put in the series, or 0 if this is the only one.
     pub since: u64,
-    /// Of all the above.
+    /// Digest of all other fields.
     pub digest: [u8; 32],
 }
 
-/// A document and whose it is.
+/// A stored document with its owner and revisions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StoredDocument {
     /// The document.
     pub document: Document,
-    /// Who made its key.
+    /// The writer that owns the key.
     pub writer: Arc<str>,
-    /// Of its last change.
+    /// Revision of the document's last change.
     pub revision: u64,
-    /// Of the last Put that named it.
+    /// Revision of the last Put that listed the document.
     pub last_listed: u64,
 }
 
 /// A writer's last accepted Put.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Writer {
-    /// That it made.
+    /// The revision that the Put created.
     pub revision: u64,
-    /// That it expected.
+    /// The revision that the Put expected.
     pub expected: u64,
-    /// Of its content.
+    /// Digest of the Put's content.
     pub digest: [u8; 32],
 }
 
-/// What an accepted Put did.
+/// The result of an accepted Put.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AcceptedPut {
-    /// From which on it is there.
+    /// The revision at which the Put took effect.
     pub revision: u64,
-    /// Keys whose rows came, changed or went. Empty when the same Put was accepted before.
+    /// Keys whose rows were added, changed or deleted. Empty for a repeated Put.
     pub keys: Vec<Arc<str>>,
 }
 
-/// All that is declared.
+/// All config documents and their writers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Configuration {
     documents: BTreeMap<Arc<str>, StoredDocument>,
     writers: BTreeMap<Arc<str>, Writer>,
     size_bytes: usize,
-    /// Of the last accepted Put.
+    /// Revision of the last accepted Put.
     revision: u64,
     changes: follow::Changes,
 }
 
-/// Whether a Put may be, and what it would remove.
+/// The result of validating an acceptable Put.
 enum PutCheck {
-    /// It was accepted before.
+    /// The Put was already accepted, at this revision.
     Again(u64),
-    /// These go with it.
+    /// The Put is new and removes these keys.
     New(BTreeSet<Arc<str>>),
 }
 
 impl Configuration {
-    /// As its rows were recovered.
+    /// Rebuilds the config from its recovered rows.
     pub fn recovered(
         documents: impl IntoIterator<Item = StoredDocument>,
         writers: impl IntoIterator<Item = (Arc<str>, Writer)>,
@@ -161,15 +165,15 @@ impl Configuration {
         }
         let last = all.writers.values().map(|writer| writer.revision).max();
         all.revision = last.unwrap_or(0);
-        // What went before is not known any more.
+        // Deletions before recovery are no longer known.
         all.changes.forget_before(all.revision);
         all
     }
 
-    /// Applies the Put of the entry at `index`; total and deterministic.
+    /// Applies the Put in the entry at `index`. Total and deterministic.
     ///
     /// # Errors
-    /// It is refused, and nothing has changed.
+    /// Fails if the Put is rejected, in which case nothing changes.
     pub fn apply(&mut self, index: u64, put: &Put) -> Result<AcceptedPut, PutRefusal> {
         let removed = match self.check_put(put)? {
             PutCheck::Again(revision) => {
@@ -223,10 +227,10 @@ impl Configuration {
         self.changes.record_upsert(&document.key, index);
     }
 
-    /// Whether a Put would be accepted now: the leader asks before it proposes.
+    /// Checks whether a Put would be accepted now. The leader calls this before proposing it.
     ///
     /// # Errors
-    /// Why not.
+    /// Returns the reason for rejection.
     pub fn validate_put(&self, put: &Put) -> Result<(), PutRefusal> {
         self.check_put(put).map(drop)
     }
@@ -279,7 +283,7 @@ impl Configuration {
         Ok(PutCheck::New(removed))
     }
 
-    /// Whether everything fits once the Put has taken effect.
+    /// Checks that the config stays within its size limits after the Put.
     fn check_capacity(&self, put: &Put, removed: &BTreeSet<Arc<str>>) -> Result<(), PutRefusal> {
         let former = |key: &str| {
             self.documents
@@ -304,22 +308,22 @@ impl Configuration {
         }
     }
 
-    /// Of the last accepted Put; 0: there was none.
+    /// Returns the revision of the last accepted Put, or 0 if there was none.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// By key.
+    /// Returns the documents by key.
     pub fn documents(&self) -> &BTreeMap<Arc<str>, StoredDocument> {
         &self.documents
     }
 
-    /// By name.
+    /// Returns the writers by name.
     pub fn writers(&self) -> &BTreeMap<Arc<str>, Writer> {
         &self.writers
     }
 
-    /// Octets of keys and bodies.
+    /// Returns the total bytes of keys and bodies.
     pub fn size_bytes(&self) -> usize {
         self.size_bytes
     }

@@ -1,5 +1,5 @@
-//! The state machine of the control group (group 0): which cluster this is, how many shards it has, which nodes there
-//! are, and which of them hold which group. Small, so it is kept in memory whole and persisted as one row.
+//! The state machine of the control group (Raft group 0): cluster identity, shard count, nodes and
+//! replica placement. It is small, so it is kept in memory and persisted as one row.
 
 mod command;
 mod outcome;
@@ -11,18 +11,19 @@ use std::sync::Arc;
 pub use command::ControlCommand;
 pub use outcome::{ControlEffect, GroupName, Refusal};
 
-/// Nodes that the control group keeps. Far above any cluster; it bounds the row.
+/// Maximum number of nodes. Far above any real cluster; it bounds the row's size.
 pub const NODES_MAX: usize = 1024;
 
-/// Highest id of a node: peer ids of the Raft groups are built from it in 64 bits.
+/// Highest valid node ID. A 64-bit Raft peer ID is derived from it.
 pub const NODE_MAX: u64 = u32::MAX as u64;
 
-/// A node id is the upper part of a Raft peer id; the lower part counts how often the group was placed there before, so
-/// that a replica which left and comes back is a new peer with nothing to remember.
+/// Number of low bits in a Raft peer ID that count the group's earlier placements on the node. The
+/// high bits are the node ID. A replica that leaves and returns is therefore a new peer with no
+/// state.
 pub const PLACEMENTS_BITS: u32 = 20;
 
-/// How often a group may be placed on one node. The log and the metadata keep this number in 15 bits; a node that
-/// reached it is replaced by another, which takes centuries of moving to and fro.
+/// Maximum times a group may be placed on one node. The log and metadata store this count in 15
+/// bits. A node that reaches it is replaced, which would take centuries of moves.
 pub const PLACEMENTS_MAX: u32 = (1 << 15) - 1;
 
 /// The Raft peer id of a node's replica of a group that was placed there `before` times.
@@ -30,28 +31,31 @@ pub fn peer_id(node: u64, before: u32) -> u64 {
     (node << PLACEMENTS_BITS) | u64::from(before)
 }
 
-/// The Raft group that holds what is true of the whole cluster; shard s is group s + 1.
+/// The Raft group that holds cluster-wide state. Shard `s` is group `s + 1`.
 pub const CONTROL_GROUP: u32 = 0;
 
-/// Bits of a group's number in what the log and the metadata call it; above them is how often it was placed here before.
+/// Number of low bits of a replica's storage ID that hold the group number. The higher bits count
+/// earlier placements on this node.
 const GROUP_BITS: u32 = 16;
 
-// The count of placements fits between that number and the bit by which the metadata mark rows of snapshots.
+// The placement count must fit between the group number and the bit that marks snapshot rows in the
+// metadata.
 const _: () = assert!(PLACEMENTS_MAX == 0x7fff);
 
-/// What the log and the metadata call a replica: another number for each replica that a node ever had of a group, so that
-/// nothing of an earlier one is ever read as the later one's. A first replica has the group's own number.
+/// Returns a replica's storage ID in the log and metadata. Each replica of a group on a node gets a
+/// distinct ID, so data of an earlier one is never read as a later one's. The first replica's ID is
+/// the group number.
 pub fn log_group(group: u32, peer: u64) -> u32 {
     let before = peer as u32 & PLACEMENTS_MAX;
     (before << GROUP_BITS) | group
 }
 
-/// The group of what the log and the metadata call a replica.
+/// Returns the group number in a replica's storage ID.
 pub fn group_of(log_group: u32) -> u32 {
     log_group & u32::from(u16::MAX)
 }
 
-/// The Raft peer id of a replica of `node` that the log calls so.
+/// Returns the Raft peer ID of the replica with this storage ID on `node`.
 pub fn peer_of(node: u64, log_group: u32) -> u64 {
     peer_id(node, log_group >> GROUP_BITS)
 }
@@ -61,25 +65,26 @@ pub fn node_of(peer: u64) -> u64 {
     peer >> PLACEMENTS_BITS
 }
 
-/// How long a node does not lead: until its process starts anew, or until a time.
+/// A period during which a node should not lead. Ends when its process restarts or at a deadline.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeadershipPause {
-    /// Random, of the process that was asked to rest; another one may lead at once.
+    /// Random ID of the process that was paused. A new process may lead immediately.
     pub process: u64,
-    /// By the leader's wall clock, milliseconds since 1970.
+    /// The deadline by the leader's wall clock, in ms since the Unix epoch.
     pub until_ms: u64,
 }
 
-/// Where a group shall be.
+/// The desired replicas and leader of a Raft group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Placement {
-    /// Rises with every change of any group's placement: of two orders, the higher one is the newer one.
+    /// Increases with every placement change in any group, so the higher version is the newer one.
     pub version: u64,
     /// Raft peer ids.
     pub voters: BTreeSet<u64>,
     /// The node that should lead.
     pub leader: u64,
-    /// Peers of earlier placements that may still be members: the way to this one did not begin at a settled one.
+    /// Peers from earlier placements that may still be members, because the previous change had not
+    /// completed.
     pub former_peers: BTreeSet<u64>,
 }
 
@@ -89,7 +94,7 @@ impl Placement {
         self.voters.iter().map(|peer| node_of(*peer)).collect()
     }
 
-    /// The peer of a node.
+    /// Returns the peer ID of the voter on `node`, if any.
     pub fn peer_on(&self, node: u64) -> Option<u64> {
         self.voters
             .iter()
@@ -98,7 +103,7 @@ impl Placement {
     }
 }
 
-/// What a cluster is made with; only the number of copies may change.
+/// The parameters a cluster is created with. Only the replication factor may change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Cluster {
     /// A UUID.
@@ -112,50 +117,52 @@ pub struct Cluster {
 /// A queue node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeRow {
-    /// Random, of its log: a wiped disk has another.
+    /// Random ID of the node's log. Changes when the disk is wiped.
     pub incarnation: [u8; 16],
     /// Host and port for the other nodes.
     pub peer_address: Arc<str>,
     /// Host and port for clients.
     pub client_address: Arc<str>,
-    /// Zone that it runs in; may be empty.
+    /// The node's zone. May be empty.
     pub zone: Arc<str>,
-    /// Names the machine, for as long as it runs: nodes that share one fail together. Empty: not known, as before version 4.
+    /// Identifies the machine until it reboots. Nodes on one machine fail together. Empty if
+    /// unknown, as before version 4.
     pub machine: Arc<str>,
 }
 
-/// All that the control group knows.
+/// The control group's state.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ControlState {
     /// `None` until the cluster was created.
     pub cluster: Option<Cluster>,
     /// Nodes by id.
     pub nodes: BTreeMap<u64, NodeRow>,
-    /// First nodes that did not announce themselves yet.
+    /// Initial nodes that have not announced themselves yet.
     pub expected: BTreeSet<u64>,
     /// The highest id that was ever used, also by nodes that are gone.
     pub highest_node: u64,
-    /// Added, and not heard of yet.
+    /// Nodes that were added but have not announced themselves yet.
     pub joining: BTreeSet<u64>,
-    /// Removed, and not gone yet.
+    /// Nodes that are being removed.
     pub leaving: BTreeSet<u64>,
-    /// Who should not lead.
+    /// Nodes that should not lead for now.
     pub leadership_pauses: BTreeMap<u64, LeadershipPause>,
-    /// Where the groups are, or are on their way to. Empty until the cluster was created.
+    /// The current or target placement of each group. Empty until the cluster is created.
     pub groups: BTreeMap<u32, Placement>,
-    /// How often a group was placed on a node until now, by (group, node).
+    /// How many times each group has been placed on each node, by (group, node).
     pub placement_counts: BTreeMap<(u32, u64), u32>,
     /// The last [`Placement::version`].
     pub version: u64,
-    /// The nodes that every group's log began with.
+    /// The cluster's initial nodes, from which every group's log started.
     pub first_nodes: Vec<u64>,
-    /// The copies that every group's log began with, whatever their number is now; 0: not known, so as many as now.
+    /// The initial replication factor. 0 if unknown, in which case the current one is assumed.
     pub first_factor: u32,
-    /// Version of the state machine in force; 0 stands for the first.
+    /// The active state machine version. 0 means version 1.
     pub state_machine: u32,
 }
 
-/// The members that every group's log begins with, by node: what the first nodes agree on without a word.
+/// Returns each group's initial placement. Deterministic, so the initial nodes agree without
+/// communicating.
 pub fn first_peers(nodes: &[u64], cluster: &Cluster) -> BTreeMap<u32, Placement> {
     let map = place::initial_map(
         nodes,
@@ -225,19 +232,20 @@ impl ControlState {
             }
             ControlCommand::SetReplicationFactor { factor } => vec![self.set_factor(*factor)],
             ControlCommand::SetVersion { version } => {
-                // A leader that did not know of a later one may still have proposed it.
+                // A leader that was unaware of a later version may still have proposed this one.
                 self.state_machine = self.version_in_force().max(*version);
                 Vec::new()
             }
-            // What is declared is no part of this: see `config::Configuration`.
+            // Config documents are handled by `config::Configuration`.
             ControlCommand::PutConfig(_)
             | ControlCommand::VerifyDigest { .. }
             | ControlCommand::Note { .. } => Vec::new(),
         }
     }
 
-    /// The members that every group's log began with: those of which a replica that holds nothing yet believes that they vote.
-    /// With as many copies as there are now it could be one of them itself, and vote.
+    /// Returns each group's initial placement, which an empty replica takes as the voter set. Uses
+    /// the initial replication factor; with the current one, the replica might count itself as a
+    /// voter.
     pub fn first_groups(&self) -> BTreeMap<u32, Placement> {
         let Some(mut cluster) = self.cluster else {
             return BTreeMap::new();
@@ -296,7 +304,8 @@ impl ControlState {
         Ok(())
     }
 
-    /// What a node's announcement makes of its row: it need not say again what was said for it.
+    /// Returns the node's row after an announcement. An empty zone or machine keeps the stored
+    /// value.
     pub fn announced(&self, node: u64, row: &NodeRow) -> NodeRow {
         let mut row = row.clone();
         if let Some(known) = self.nodes.get(&node) {
@@ -374,10 +383,10 @@ impl ControlState {
         Ok(ControlEffect::Leaving { node })
     }
 
-    /// Whether enough nodes are left for the copies when this one goes.
+    /// Checks that enough nodes remain for the replication factor if this one leaves.
     ///
     /// # Errors
-    /// [`Refusal::TooFewNodes`] names the first group that would lack one.
+    /// [`Refusal::TooFewNodes`] names the first group that would lack a replica.
     pub fn may_leave(&self, node: u64) -> Result<(), Refusal> {
         let factor = self.cluster.map_or(0, |cluster| cluster.replication_factor);
         let left = self.hosts().filter(|id| *id != node).count();
@@ -385,7 +394,7 @@ impl ControlState {
         if !counts || left >= factor as usize {
             return Ok(());
         }
-        // One that holds nothing yet may be where another that leaves is to put its copies.
+        // A node without replicas may still be the target for those of a leaving node.
         let on = |wanted: &dyn Fn(u64) -> bool| {
             let mut groups = self.groups.iter();
             let found = groups.find(|(_, group)| group.nodes().into_iter().any(wanted));
@@ -400,14 +409,14 @@ impl ControlState {
         })
     }
 
-    /// The planner brings every group to the new number, one replica at a time.
+    /// Sets the replication factor. The planner then adjusts each group, one replica at a time.
     fn set_factor(&mut self, factor: u32) -> ControlEffect {
         let refused = |why| ControlEffect::Refused { node: 0, why };
         let nodes = self.hosts().count();
         match &mut self.cluster {
             None => refused(Refusal::NoCluster { node: 0 }),
             Some(_) if !matches!(factor, 1 | 3 | 5) => refused(Refusal::BadFactor { factor }),
-            // What there is already needs no more nodes than there are.
+            // Only an increase needs to be checked against the node count.
             Some(cluster) if nodes < factor as usize && factor > cluster.replication_factor => {
                 refused(Refusal::TooFewNodesForFactor { factor, nodes })
             }
@@ -434,7 +443,7 @@ impl ControlState {
         }
         self.nodes.remove(&node);
         self.leadership_pauses.remove(&node);
-        // Its id never comes back, so nobody will ask how often it was used.
+        // Node IDs are never reused, so the placement counts are no longer needed.
         self.placement_counts.retain(|(_, of), _| *of != node);
         vec![ControlEffect::Gone { node }]
     }

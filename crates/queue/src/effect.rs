@@ -1,5 +1,6 @@
-//! What an applied entry changed, for the driver: answers to whoever waits, the leader's scheduler, and the local
-//! accounting of the log's segments. Effects are the same on every replica; only the leader acts on most of them.
+//! The effects of an applied entry. The driver uses them to answer waiting requests, update the
+//! leader's scheduler and account for log segments. Effects are the same on every replica, but most
+//! are acted on only by the leader.
 
 use std::sync::Arc;
 
@@ -9,96 +10,98 @@ use crate::{
     Extent, ItemId, LaneKey, LeaseSessionId, LeaseToken, RecordChanges, RecordsOutcome, Timestamp,
 };
 
-/// One thing that an entry did.
+/// One effect of an applied entry.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Effect {
-    /// A message exists now.
+    /// A message was created.
     Created {
-        /// Which.
+        /// The message ID.
         message: Ulid,
     },
-    /// An Append of a message that is live, or finished and remembered.
+    /// An Append named a message that is already queued or recently finished.
     AlreadyQueued {
-        /// Which.
+        /// The message ID.
         message: Ulid,
     },
-    /// The same id with another digest: the first is kept. An alarm.
+    /// An Append reused an ID with a different digest. The first message is kept. Warrants an
+    /// alarm.
     Conflict {
-        /// Which.
+        /// The message ID.
         message: Ulid,
     },
-    /// An Append named chunks that are not (all) there.
+    /// An Append referred to chunks that are missing.
     UploadGone {
-        /// Which.
+        /// The message ID.
         message: Ulid,
     },
-    /// A chunk is kept (also when it was there before).
+    /// A chunk is stored. Also emitted for a duplicate chunk.
     ChunkStored {
-        /// Of which message.
+        /// The message ID.
         message: Ulid,
-        /// Which.
+        /// The chunk number.
         seq: u32,
     },
-    /// Body octets that are referred to from now on.
+    /// A body extent is now referenced.
     BodyKept(Extent),
-    /// Body octets that nothing refers to any more.
+    /// A body extent is no longer referenced.
     BodyDropped(Extent),
     /// An item became Waiting.
     Waiting {
-        /// Which.
+        /// The queue item.
         item: ItemId,
-        /// Where it goes, and whose it is.
+        /// The item's destination, class and tenant.
         lane: LaneKey,
-        /// -9 to 9.
+        /// Priority from -9 to 9.
         priority: i8,
-        /// When it may be granted.
+        /// When the item may be leased.
         due: Timestamp,
     },
-    /// An item that was Waiting is not any more (held, dropped, expired, settled by a late success, due at another
-    /// time). A grant says so by [`Effect::Granted`] alone.
+    /// An item stopped waiting because it was held, dropped, expired, settled by a late success or
+    /// rescheduled. A lease grant emits only [`Effect::Granted`].
     LeftWaiting {
-        /// Which.
+        /// The queue item.
         item: ItemId,
-        /// Where it goes.
+        /// The item's destination.
         destination: Destination,
     },
-    /// An item was granted. The driver hands it out.
+    /// An item was leased. The driver sends it to the delivery node.
     Granted {
-        /// Which.
+        /// The queue item.
         item: ItemId,
-        /// To whom.
+        /// The lease session that holds the item.
         session: LeaseSessionId,
-        /// The fencing number: the index of this entry.
+        /// The fencing token, which is this entry's index.
         token: LeaseToken,
-        /// When the leader asks `still working?`.
+        /// When the leader checks whether the node is still working on the item.
         deadline: Timestamp,
-        /// Where it goes, and whose it is.
+        /// The item's destination, class and tenant.
         lane: LaneKey,
     },
-    /// A grant ended: settled, expired, superseded or dropped. The scheduler's counts go down.
+    /// A lease was settled, expired, superseded or dropped. The scheduler decrements its counts.
     LeaseEnded {
-        /// Which.
+        /// The queue item.
         item: ItemId,
-        /// Whose it was.
+        /// The lease session that held the item.
         session: LeaseSessionId,
     },
-    /// Another node delivered it: the holder aborts unless past the final dot.
+    /// Another node delivered the item. The lease holder must abort unless it has sent the final
+    /// dot.
     Revoke {
-        /// Which.
+        /// The queue item.
         item: ItemId,
-        /// Whose.
+        /// The lease session that holds the item.
         session: LeaseSessionId,
     },
-    /// A lease session exists now.
+    /// A lease session was opened.
     SessionOpened {
-        /// The index of this entry.
+        /// The session ID, which is this entry's index.
         session: LeaseSessionId,
         /// The node's name.
         node: Arc<str>,
-        /// Items that it holds from before (past the final dot), with their new tokens.
+        /// Items past the final dot that carry over from the previous session, with new tokens.
         kept: Vec<KeptItem>,
     },
-    /// An OpenSession that came after a later one of the same node: it opened nothing.
+    /// An OpenSession was ignored because a later one from the same node had already been applied.
     OpenRefused {
         /// The node's name.
         node: Arc<str>,
@@ -108,107 +111,109 @@ pub enum Effect {
         /// See [`crate::version::NEWEST`].
         version: u32,
     },
-    /// Every replica digests rows now; the driver does, as it knows their octets.
+    /// The driver must hash rows now, on every replica. Only the driver knows their encoding.
     DigestRequested {
-        /// Where the rows begin.
+        /// The start position.
         from: Arc<[u8]>,
-        /// How many at most.
+        /// Maximum number of rows.
         rows: u32,
     },
-    /// A grant that came to nothing: the item is not Waiting, not due, or the lease session is gone. Where
-    /// the item still waits, [`Effect::Waiting`] follows.
+    /// A lease grant was skipped because the item is not waiting or not due, or the session is
+    /// gone. If the item is still waiting, [`Effect::Waiting`] follows.
     GrantSkipped {
-        /// Which.
+        /// The queue item.
         item: ItemId,
-        /// To whom it was to go.
+        /// The intended lease session.
         session: LeaseSessionId,
     },
     /// A lease session is gone.
     SessionEnded {
-        /// Which.
+        /// The lease session.
         session: LeaseSessionId,
-        /// For the node's log.
+        /// The reason, for logging.
         reason: &'static str,
     },
     /// A keepalive was applied.
     KeptAlive {
-        /// Whose.
+        /// The lease session.
         session: LeaseSessionId,
     },
-    /// The answer to one settled item; in the order of the command's items.
+    /// The outcome for one settled item. Emitted in the order of the command's items.
     Settled {
-        /// Which.
+        /// The queue item.
         item: ItemId,
-        /// From which grant.
+        /// The lease token given in the settle.
         token: LeaseToken,
-        /// The answer.
+        /// The outcome.
         outcome: SettleOutcome,
     },
     /// All items of a message are terminal.
     Finished {
-        /// Which.
+        /// The message ID.
         message: Ulid,
     },
-    /// The report on a message's recipients is due at another time than before.
+    /// The due time of a message's pending DSN changed.
     ReportDue {
-        /// Which.
+        /// The message ID.
         message: Ulid,
-        /// When.
+        /// The new due time.
         due: Timestamp,
     },
     /// What an Admin command did to one item; in the order of the command's items.
     Administered {
-        /// Which.
+        /// The queue item.
         item: ItemId,
-        /// What.
+        /// The outcome.
         done: AdminOutcome,
     },
     /// What a Records command did.
     Records {
-        /// The answer to its writes.
+        /// The outcome of the writes.
         outcome: RecordsOutcome,
         /// Includes expired records, whatever the outcome.
         changes: RecordChanges,
     },
-    /// A result that can mean a second delivery: the success of a stale grant, or an ambiguous end. Counted and shown.
+    /// An item may be delivered twice, for example after a success under a stale lease or an
+    /// ambiguous result. Counted and reported.
     PossibleDuplicate {
-        /// Which.
+        /// The queue item.
         item: ItemId,
         /// `stale success`, `ambiguous`, `lost attempt`.
         why: &'static str,
     },
 }
 
-/// An item that a delivery node keeps over its own restart.
+/// A leased item that a delivery node keeps across its restart.
 #[derive(Clone, PartialEq, Debug)]
 pub struct KeptItem {
-    /// Which.
+    /// The queue item.
     pub item: ItemId,
-    /// Its new fencing number.
+    /// The new fencing token.
     pub token: LeaseToken,
-    /// When the leader asks `still working?`.
+    /// When the leader checks whether the node is still working on the item.
     pub deadline: Timestamp,
-    /// Where it goes, and whose it is.
+    /// The item's destination, class and tenant.
     pub lane: LaneKey,
 }
 
 /// The answer to a settle.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SettleOutcome {
-    /// Done (also where only a part counted).
+    /// The results were applied, in full or in part.
     Applied,
-    /// The item or these recipients were terminal before.
+    /// The item or these recipients were already finished.
     AlreadyTerminal,
-    /// The token is not the present grant's, and nothing in the results is a success.
+    /// The token is stale and none of the results is a success.
     Fenced,
 }
 
-/// What became of an administered item.
+/// The outcome of an admin action on one item.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AdminOutcome {
-    /// At once.
+    /// The action took effect immediately.
     Done,
-    /// It is Leased: the mark acts when the lease ends. A retry leaves none: it is being tried.
+    /// The item is leased, so the action takes effect when the lease ends. A retry records nothing,
+    /// since an attempt is in progress.
     Marked,
     /// There is no such item, or nothing to change.
     Missing,

@@ -1,6 +1,7 @@
 //! The events of an entry. Deriving them reads rows and changes none.
 //!
-//! Each recipient gets one `AcceptedPut` and one final event. Only a success that `corrects` a failure can follow that.
+//! Each recipient gets one `AcceptedPut` and one final event. Only a success that `corrects` a
+//! failure can follow that.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ pub(crate) struct Recorder<'a> {
     events: &'a mut Vec<Event>,
     /// Where this entry's events begin.
     first: usize,
-    /// The last session that was looked up: the settles of an entry mostly share one.
+    /// Cache of the last session's node name. An entry's settles usually share one session.
     node: Option<(LeaseSessionId, Arc<str>)>,
 }
 
@@ -38,7 +39,8 @@ impl<'a> Recorder<'a> {
 pub(crate) type Subject<'a> = (ItemId, &'a Item, &'a Message);
 
 impl RecipientResult {
-    /// The result as a row keeps it. A row in memory must not say more than one that was read from disk.
+    /// Returns the result without its event-only fields, so that an in-memory row equals one read
+    /// from disk.
     pub(crate) fn stored(&self) -> RecipientResult {
         RecipientResult {
             smart_host: false,
@@ -91,7 +93,8 @@ impl Shard<'_> {
         }
     }
 
-    /// Records a result that counts. The item does not count this attempt yet.
+    /// Records the event for an accepted result. The item's attempt count does not include this
+    /// attempt yet.
     pub(crate) fn record_result(
         &mut self,
         subject: Subject<'_>,
@@ -157,7 +160,8 @@ impl Shard<'_> {
         }
     }
 
-    /// Records that the open recipients are given up, by a timer or after the attempt that `settle` reports.
+    /// Records the expiry of the unfinished recipients, by a timer or after the attempt in
+    /// `settle`.
     pub(crate) fn record_expired(&mut self, subject: Subject<'_>, settle: Option<&SettleItem>) {
         let (_, item, _) = subject;
         let results = settle.map_or(&[][..], |settle| &settle.results[..]);
@@ -221,9 +225,10 @@ impl Shard<'_> {
         });
     }
 
-    /// The recipients without a final event, with their positions. It reads nothing if no events are wanted.
+    /// The recipients without a final event, with their positions. It reads nothing if no events
+    /// are wanted.
     fn open_recipients(&mut self, (id, item, _): Subject<'_>) -> Vec<(u32, Arc<Recipient>)> {
-        // The row of an expired recipient whose sender wants no report does not show that it ended.
+        // The row of an expired recipient is not marked as ended if the sender requested no bounce.
         if self.recorder.is_none() || item.recipients_left == 0 {
             return Vec::new();
         }
@@ -253,7 +258,7 @@ impl Shard<'_> {
     }
 }
 
-/// Attempts so far. Those that reached no host count only until one does.
+/// Returns the number of attempts so far. Attempts that reached no host count only until one does.
 fn attempt_count(item: &Item) -> u32 {
     item.attempts.saturating_add(item.unreached)
 }

@@ -1,4 +1,5 @@
-//! An item's row, its one index row, its recipients and the counts move together, here and nowhere else.
+//! Item state transitions. This is the only place that updates an item's row, index row, recipients
+//! and counters, so they stay consistent.
 
 use std::sync::Arc;
 
@@ -13,20 +14,20 @@ use crate::{
     PendingAction, PendingDsn, RecipientId, TimerKey, Timestamp,
 };
 
-/// Grants in a row that may end without a word before a person must look: such a message probably kills the node that
-/// works on it.
+/// Consecutive leases that may end without a result before the item is held for review. Such a
+/// message probably crashes the delivery node.
 pub const LOST_ATTEMPTS_MAX: u32 = 5;
 
 impl Shard<'_> {
-    /// An item and its message, while both live.
+    /// Returns an item and its message, if both exist.
     pub(crate) fn item_with_message(&mut self, id: ItemId) -> Option<(Arc<Item>, Arc<Message>)> {
         let item = self.rows.items().get(&id)?;
         let message = self.rows.messages().get(&id.message)?;
         Some((item, message))
     }
 
-    /// Moves an item from `before` (`None`: it is new) to `after` (`None`: it ends). Says that it left Waiting or its
-    /// lease and that it waits; who grants says [`Effect::Granted`] himself.
+    /// Moves an item from `before` (`None` if new) to `after` (`None` if it ends). Emits the
+    /// effects for leaving a state and for entering Waiting. The caller emits [`Effect::Granted`].
     pub(crate) fn transition(
         &mut self,
         id: ItemId,
@@ -81,7 +82,7 @@ impl Shard<'_> {
         self.rows.items().put(id, item);
     }
 
-    /// Says that an item waits.
+    /// Emits the effect that an item is waiting.
     pub(crate) fn emit_waiting(
         &mut self,
         id: ItemId,
@@ -149,7 +150,7 @@ impl Shard<'_> {
         }
     }
 
-    /// What is settled is no load of any kind.
+    /// Returns the destination and shard counters for a state. Settled items are not counted.
     fn counters<'c>(
         &'c mut self,
         counts: &'c mut DestinationCounts,
@@ -163,7 +164,7 @@ impl Shard<'_> {
         }
     }
 
-    /// An item ends; with the last one its message does.
+    /// Removes an item, and finishes its message if it was the last one.
     pub(crate) fn end_item(
         &mut self,
         id: ItemId,
@@ -177,7 +178,7 @@ impl Shard<'_> {
                 .recipients()
                 .delete(&RecipientId { item: id, number });
         }
-        // The row may be younger than `message`: another item of it can have ended in this entry.
+        // Reload the row: another item of the message may have ended in this entry.
         let Some(row) = self.rows.messages().get(&id.message) else {
             return;
         };
@@ -198,7 +199,7 @@ impl Shard<'_> {
         self.rows.messages().put(id.message, row);
     }
 
-    /// The last item of a message ended.
+    /// Removes a message whose last item has ended.
     pub(crate) fn finish(&mut self, id: Ulid, message: &Message, ending: MessageOutcome) {
         self.rows.messages().delete(&id);
         self.state.messages = self.state.messages.saturating_sub(1);
@@ -213,7 +214,8 @@ impl Shard<'_> {
         self.emit(Effect::Finished { message: id });
     }
 
-    /// A lease or a hold ends and something of the item is left: a mark acts now, else it waits until `due`.
+    /// Handles an unfinished item after its lease or hold ends. Applies a pending hold or drop, or
+    /// else requeues the item for `due`.
     pub(crate) fn requeue_or_apply_mark(
         &mut self,
         id: ItemId,
@@ -232,7 +234,7 @@ impl Shard<'_> {
                 self.hold(id, before, item, message, "", reason)
             }
             None => {
-                // Nothing is due before now, and nothing waits past its expiry, where it would only be expired.
+                // Clamp the due time to between now and the message's expiry.
                 let due = due.min(message.expires).max(self.now);
                 item.owner = item.owner.filter(|_| !planted(Mutation::OwnerForgotten));
                 self.record_retry(id, due);
@@ -256,7 +258,8 @@ impl Shard<'_> {
         self.transition(id, Some(before), Some(item), message);
     }
 
-    /// A grant ended without a word: the node may have delivered it or not.
+    /// Handles a lease that ended without a result. The node may or may not have delivered the
+    /// item.
     pub(crate) fn lose_attempt(
         &mut self,
         id: ItemId,

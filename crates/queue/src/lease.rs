@@ -12,7 +12,7 @@ use crate::{
     LeaseSessionId, LeaseToken, OpenSession, Timestamp,
 };
 
-/// Rows that one read of a table takes.
+/// Rows per table range read.
 const PAGE_ROWS: usize = 256;
 
 impl Shard<'_> {
@@ -20,8 +20,8 @@ impl Shard<'_> {
         let session = LeaseSessionId(self.index);
         let ordered = self.supports_version(crate::version::OPENS_IN_ORDER);
         let superseded = self.superseded_by(open, session);
-        // It was under way for so long that a later request, or a later process, was there first. It must not end that one's
-        // lease session: the node would not know, and send final dots for items that are granted elsewhere.
+        // A delayed request must not end the session of a later request or process. That node would
+        // not notice, and would send final dots for items leased elsewhere.
         let late = |(_, row): &(_, Arc<LeaseSession>)| {
             (row.incarnation, row.sequence) > (open.incarnation, open.sequence)
         };
@@ -50,8 +50,9 @@ impl Shard<'_> {
         });
     }
 
-    /// The lease sessions that end at once. The same kernel proves, by the lock on the data directory, that the older
-    /// process is dead; from any other kernel it may still be at work, so it runs out its time to live.
+    /// Returns the lease sessions that this request ends immediately. With the same boot ID, the
+    /// data directory lock proves the older process is dead. With a different one it may still be
+    /// running, so its session is left to expire.
     fn superseded_by(
         &mut self,
         open: &OpenSession,
@@ -145,7 +146,7 @@ impl Shard<'_> {
         });
     }
 
-    /// What a lease session holds, read before any of it changes.
+    /// Returns a snapshot of the items that a lease session holds.
     fn in_flight(&mut self, session: LeaseSessionId) -> Vec<ItemId> {
         let first = ItemId {
             message: Ulid::nil(),
@@ -153,7 +154,7 @@ impl Shard<'_> {
         };
         let mut found: Vec<ItemId> = Vec::new();
         loop {
-            // The page begins with the last row of the one before.
+            // Each page starts with the last row of the previous page.
             let from = (session, found.last().copied().unwrap_or(first));
             let page = self.rows.inflight().range(Some(&from), PAGE_ROWS);
             let whole = page.len() == PAGE_ROWS;
@@ -195,8 +196,8 @@ impl Shard<'_> {
             ItemState::Waiting { due } => due,
             _ => return self.emit(Effect::GrantSkipped { item: id, session }),
         };
-        // An item can have been granted, deferred and waiting again since the leader picked it: nothing goes out
-        // before it is due.
+        // The item may have been leased and deferred since the leader picked it. Never lease an
+        // item before it is due.
         if !lives || (due > self.now && !planted(Mutation::GrantEarly)) {
             self.emit(Effect::GrantSkipped { item: id, session });
             return self.emit_waiting(id, &before, &message, due);
@@ -221,7 +222,7 @@ impl Shard<'_> {
         });
     }
 
-    /// Moves deadlines of what the lease session holds; never a token.
+    /// Extends the deadlines of the session's leases. Tokens do not change.
     fn extend(&mut self, batch: &GrantBatch) {
         for (id, deadline) in &batch.items {
             let Some(before) = self.rows.items().get(id) else {

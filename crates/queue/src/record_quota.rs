@@ -1,7 +1,9 @@
-//! The size of each tenant's suppression list, so that one tenant cannot fill the table of records for all.
+//! The size of each tenant's suppression list, so that one tenant cannot fill the table of records
+//! for all.
 //!
-//! `apply` only counts, in a row `usage/suppression/TENANT/` among the records. The limit is checked before a batch is proposed, so
-//! it can change without a new version of the state machine. Batches in flight can exceed it by their own size.
+//! `apply` only counts, in a row `usage/suppression/TENANT/` among the records. The limit is
+//! checked before a batch is proposed, so it can change without a new version of the state machine.
+//! Batches in flight can exceed it by their own size.
 
 use std::collections::BTreeMap;
 
@@ -10,17 +12,20 @@ use bytes::Bytes;
 use crate::apply::Shard;
 use crate::{Record, RecordBatch, Rows};
 
-/// Octets of one tenant's suppression list, divided evenly among the shards. A million entries with long notes fit, and the
-/// shortest ones fill less than half of [`crate::RECORDS_MAX`].
+/// Maximum bytes of one tenant's suppression list, divided evenly among the shards. A million
+/// entries with long notes fit, and the shortest entries fill less than half of
+/// [`crate::RECORDS_MAX`].
 pub const LIST_BYTES_MAX: u64 = 1 << 30;
 
-/// Only `apply` writes the rows below this prefix. They do not count as records, and watchers hear of no changes to them.
+/// Only `apply` writes the rows below this prefix. They do not count as records, and watchers hear
+/// of no changes to them.
 pub const USAGE_PREFIX: &[u8] = b"usage/";
 
-/// Octets that a record counts besides its key and value. Another value needs a new version of the state machine.
+/// Bytes charged per record in addition to its key and value. Changing this requires a new state
+/// machine version.
 const RECORD_OVERHEAD: usize = 256;
 
-/// The only records that tenants write themselves.
+/// Key prefix of suppression lists, the only records that tenants write themselves.
 const SUPPRESSION_PREFIX: &[u8] = b"suppression/";
 
 fn tenant_of(key: &[u8]) -> Option<&[u8]> {
@@ -46,7 +51,8 @@ fn growth(key: &[u8], old: Option<&Record>, new: Option<&Bytes>) -> i64 {
 }
 
 impl RecordBatch {
-    /// A tenant whose list this batch would enlarge beyond `quota` octets in this shard.
+    /// Returns a tenant whose list this batch would grow beyond `quota` bytes in this shard, if
+    /// any.
     pub fn tenant_over_quota(&self, rows: &mut impl Rows, quota: u64) -> Option<String> {
         let last_writes: BTreeMap<&[u8], _> = self
             .writes
@@ -72,7 +78,7 @@ impl RecordBatch {
 }
 
 impl Shard<'_> {
-    /// Counts that the record `old` is replaced by one with the value `new`.
+    /// Updates the tenant's usage counter for replacing record `old` with the value `new`.
     pub(crate) fn count_usage(&mut self, key: &[u8], old: Option<&Record>, new: Option<&Bytes>) {
         let Some(counter) = tenant_of(key).map(usage_key) else {
             return;

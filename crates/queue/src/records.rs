@@ -1,7 +1,8 @@
-//! Small keyed records with revisions and expiry, since version 5. The state machine does not interpret their values.
+//! Small keyed records with revisions and expiry, since version 5. The state machine does not
+//! interpret their values.
 //!
-//! An expired record counts as absent at once. Its row is removed by a later [`RecordBatch`], so entries about mail do no work for
-//! records; the leader proposes an empty batch when rows are due.
+//! An expired record counts as absent at once. Its row is removed by a later [`RecordBatch`], so
+//! entries about mail do no work for records; the leader proposes an empty batch when rows are due.
 
 use std::collections::BTreeMap;
 
@@ -12,26 +13,27 @@ use crate::apply::Shard;
 use crate::planted::{Mutation, planted};
 use crate::{Effect, ShardState, Timestamp};
 
-/// Records in one shard. It bounds the time of a snapshot, and leaves room for several lists of a million addresses in a single
-/// shard. Another value needs a new version of the state machine.
+/// Maximum records per shard. Bounds snapshot time, while fitting several million-address lists in
+/// one shard. Changing this requires a new state machine version.
 pub const RECORDS_MAX: u64 = 10_000_000;
 
-/// Expired records that one entry removes, as many as one can write. Another value needs a new version of the state machine.
+/// Maximum expired records removed per entry, the same as one entry can write. Changing this
+/// requires a new state machine version.
 pub const RECORDS_EXPIRED_MAX: usize = 1_000;
 
 /// A record's row.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// What was written.
+    /// The stored value.
     pub value: Bytes,
     /// Raft index of the last write.
     pub revision: u64,
-    /// Cluster time from which it counts as absent.
+    /// Cluster time from which the record counts as absent.
     pub expires: Option<Timestamp>,
 }
 
 impl Record {
-    /// Whether it has not expired at `now`.
+    /// Whether the record is unexpired at `now`.
     pub fn is_live(&self, now: Timestamp) -> bool {
         self.expires.is_none_or(|at| now < at)
     }
@@ -42,8 +44,8 @@ impl Record {
     }
 }
 
-/// A position in the expiry index. The revision lets a sweep resume among many records that expire at the same time, without
-/// reading past the tombstones of all those it has removed.
+/// A position in the expiry index. The revision lets a sweep resume among many records that expire
+/// at the same time, without reading past the tombstones of all those it has removed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct RecordExpiry {
     /// When the record expires.
@@ -68,16 +70,16 @@ pub struct RecordWrite {
 /// Writes that take effect together or not at all.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct RecordBatch {
-    /// The last write of a key counts.
+    /// The writes. The last write to a key wins.
     pub writes: Vec<RecordWrite>,
     /// Late bounces and complaints, which enter the history only if the writes take effect.
     pub events: Vec<Event>,
 }
 
-/// What became of a batch.
+/// The outcome of a record batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RecordsOutcome {
-    /// It took effect, with this revision.
+    /// The batch was applied at this revision.
     Applied(u64),
     /// A record did not have the expected revision.
     Conflict,

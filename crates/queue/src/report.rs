@@ -1,8 +1,9 @@
-//! Reports on recipients: they are gathered, so that the sender of a message to thirty dead domains hears of it once.
+//! Batches DSNs, so that a message to thirty dead domains causes a single bounce.
 //!
-//! The entry that ends a recipient marks it as untold. An item that has such recipients and no others becomes [`ItemState::Settled`], and its
-//! message says when the report is due. [`Command::Report`](crate::Command::Report) brings the report and removes the marks in one entry.
-//! So the sender hears of each recipient once, also when the leader changes in between.
+//! The entry that ends a recipient marks it as unreported. An item with no unfinished recipients
+//! but some unreported ones becomes [`ItemState::Settled`], and its message records when the DSN is
+//! due. [`Command::Report`](crate::Command::Report) queues the DSN and clears the marks in one
+//! entry. Each recipient is therefore reported once, even across a leader change.
 
 use mail::Ulid;
 
@@ -13,19 +14,20 @@ use crate::{
     RecipientId, RecipientResult, ReportedItem, SettleItem, TimerKey, Timestamp, Verdict, version,
 };
 
-/// How long the first recipient that ended waits for the others, ms: most refusals of a message come within seconds, and nobody
-/// misses half a minute of a report.
+/// How long a DSN waits for more recipients after the first one ends, in ms. Most rejections arrive
+/// within seconds, and a 30 s delay is harmless.
 pub const DSN_BATCH_DELAY_MS: u64 = 30_000;
 
 impl Shard<'_> {
-    /// Whether the sender of a message hears of its recipients by reports of this kind.
+    /// Whether this message's recipients are reported in batched DSNs.
     pub(crate) fn batches_dsns(&self, message: &Message) -> bool {
         self.supports_version(version::GATHERED_REPORTS)
             && !message.is_report
             && !message.return_path.is_empty()
     }
 
-    /// Whether the sender is to hear of this result (RFC 3461 section 4.1). `message`: of a sender that hears.
+    /// Whether this result requires a DSN (RFC 3461 section 4.1). `message` must be one whose
+    /// sender can receive DSNs.
     pub(crate) fn needs_dsn(
         &mut self,
         id: RecipientId,
@@ -50,7 +52,7 @@ impl Shard<'_> {
         }
     }
 
-    /// The recipients of an item that are still open end here: they are given up.
+    /// Fails all unfinished recipients of an item.
     pub(crate) fn fail_open_recipients(&mut self, id: ItemId, item: &mut Item) {
         item.recipients_left = 0;
         let first = RecipientId {
@@ -75,7 +77,8 @@ impl Shard<'_> {
         }
     }
 
-    /// All recipients of an item have ended: it goes, or it waits for the report on them.
+    /// Handles an item whose recipients have all ended. Removes it, or keeps it until its DSN is
+    /// queued.
     pub(crate) fn end_or_settle(
         &mut self,
         id: ItemId,
@@ -97,7 +100,7 @@ impl Shard<'_> {
         self.add_to_pending_dsn(id.message, more, 1, ending);
     }
 
-    /// So many recipients, and whole items, more are to be told of.
+    /// Adds recipients and settled items to the message's pending DSN.
     pub(crate) fn add_to_pending_dsn(
         &mut self,
         id: Ulid,
@@ -127,7 +130,8 @@ impl Shard<'_> {
         self.rows.messages().put(id, row);
     }
 
-    /// What is to be told of a message, and when: at once where nothing of it is left to wait for.
+    /// Sets a message's pending DSN and its timer. The DSN is due immediately if all items are
+    /// settled.
     pub(crate) fn set_pending_dsn(&mut self, id: Ulid, row: &mut Message, mut pending: PendingDsn) {
         if pending.items == row.items_left || planted(Mutation::ReportEarly) {
             pending.due = pending.due.min(self.now);
@@ -161,7 +165,7 @@ impl Shard<'_> {
                 .iter()
                 .all(|item| self.is_unreported(item, report.message)),
         };
-        // A former leader's entry came before, or a person was faster.
+        // The DSN is stale if a former leader's entry or an admin action came first.
         let stale = !holds && !planted(Mutation::StaleReport);
         if stale || report.items.is_empty() {
             return;
@@ -198,7 +202,7 @@ impl Shard<'_> {
             })
     }
 
-    /// The sender hears of these recipients by this entry.
+    /// Marks these recipients as reported by this entry.
     fn mark_reported(&mut self, id: ItemId, recipients: &[u32]) {
         let Some((before, message)) = self.item_with_message(id) else {
             return;
@@ -222,7 +226,7 @@ impl Shard<'_> {
         self.reduce_unreported(id, &before, &message, recipients.len() as u32);
     }
 
-    /// So many recipients of an item need not be told of any more.
+    /// Reduces the unreported recipient counts of an item and its message.
     fn reduce_unreported(&mut self, id: ItemId, before: &Item, message: &Message, recipients: u32) {
         let item = Item {
             unreported: before.unreported.saturating_sub(recipients),
@@ -241,7 +245,8 @@ impl Shard<'_> {
         self.rows.messages().put(id.message, row);
     }
 
-    /// A success that comes late is a fact: nobody is told of a failure that was none. True where that was to be told.
+    /// Replaces unreported failures with a late success, so that no false bounce is sent. Returns
+    /// whether any failure was undone.
     pub(crate) fn undo_failures(&mut self, settle: &SettleItem) -> bool {
         let (id, results) = (settle.item, &settle.results);
         let Some((before, message)) = self
@@ -290,7 +295,7 @@ impl Shard<'_> {
         })
     }
 
-    /// The sender hears of the delay by this entry.
+    /// Records that this entry sends the item's delay notification.
     pub(crate) fn note_delay(&mut self, id: ItemId) {
         let Some((before, message)) = self.item_with_message(id) else {
             return;
@@ -307,7 +312,7 @@ impl Shard<'_> {
     }
 }
 
-/// Where a message's report stands in `timers`.
+/// Returns the `timers` key of a message's pending DSN.
 pub(crate) fn report_key(message: Ulid, due: Timestamp) -> TimerKey {
     let number = ItemId::REPORT;
     TimerKey {

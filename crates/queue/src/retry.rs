@@ -1,46 +1,48 @@
-//! When a deferred item is tried again, or given up. Pure; run by the leader, never by `apply`, so that a policy can
-//! change while a cluster runs and replicas of two versions still agree.
+//! Decides when a deferred item is retried or given up. Pure. Run by the leader and never by
+//! `apply`, so the policy can change at runtime and replicas of different versions still agree.
 //!
-//! RFC 5321 4.5.4.1: "the sender MUST delay retrying a particular destination after one attempt has failed", at least
-//! 30 minutes in general; "the give-up time generally needs to be at least 4-5 days". The first retries come sooner here,
-//! because most deferrals of today are greylisting (RFC 6647), which the same clause allows by "more sophisticated and
-//! variable strategies".
+//! RFC 5321 4.5.4.1: "the sender MUST delay retrying a particular destination after one attempt has
+//! failed", generally by at least 30 minutes, and "the give-up time generally needs to be at least
+//! 4-5 days". The first retries here come sooner, because most deferrals are greylisting
+//! (RFC 6647). The same clause allows this as "more sophisticated and variable strategies".
 
 use crate::Timestamp;
 
 const MINUTE_MS: u64 = 60 * 1000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 
-/// Longest lifetime that a policy may give, ms: 30 days.
+/// Maximum message lifetime in a policy, in ms: 30 days.
 pub const LIFETIME_MS_MAX: u64 = 30 * 24 * HOUR_MS;
 
-/// Shortest delay that a policy may give, ms: what hammers a host harder gets blocked by it.
+/// Minimum retry delay in a policy, in ms. Hosts block senders that retry faster.
 pub const DELAY_MS_MIN: u64 = 1000;
 
-/// Mail that expired while nobody could deliver it is tried for this long once somebody can, ms: networks, resolvers and hosts
-/// that come up after us are there by then, and so is the end of the usual greylisting of five minutes.
+/// Grace period for mail that expired while delivery was impossible, in ms. Covers networks,
+/// resolvers and hosts that recover after this relay does, and the usual five minutes of
+/// greylisting.
 pub const OVERDUE_MS: u64 = 15 * MINUTE_MS;
 
-/// How often and how long an item is tried.
+/// The retry schedule and lifetime of queue items.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Policy {
     /// Delay after the first attempt in which a host was offered the message, ms.
     pub first_ms: u64,
-    /// Each delay is twice the one before, up to this, ms.
+    /// Cap on the delay, which doubles after each attempt, in ms.
     pub max_ms: u64,
-    /// Delay after the first attempt in which no host took a session, ms: it costs nobody much, and the network may be back.
+    /// Delay after the first attempt in which no host accepted a session, in ms. Such retries are
+    /// cheap, and the network may have recovered.
     pub unreached_first_ms: u64,
-    /// As `max_ms`, for such attempts.
+    /// Like `max_ms`, for attempts that reached no host.
     pub unreached_max_ms: u64,
-    /// Least delay after an attempt that may have been taken (the connection was lost after the final dot), ms. Each retry
-    /// of it can deliver twice.
+    /// Minimum delay after the connection was lost following the final dot, in ms. Each such retry
+    /// can deliver a duplicate.
     pub ambiguous_ms: u64,
-    /// Delays are longer than the schedule by up to this, per cent, so that what failed together does not come back together.
-    /// They are never shorter: a host that named a time must not be met before it.
+    /// Maximum jitter added to a delay, in percent, so that items that failed together do not retry
+    /// together. Jitter never shortens a delay, since a host may have requested a minimum wait.
     pub jitter_percent: u8,
     /// Cluster time from Append to giving up, ms.
     pub lifetime_ms: u64,
-    /// Cluster time from Append to the notice of delay, ms; `None`: no notice.
+    /// Cluster time from Append to the delay notification, in ms. `None` disables it.
     pub notice_ms: Option<u64>,
 }
 
@@ -60,13 +62,13 @@ impl Default for Policy {
     }
 }
 
-/// A policy that cannot be.
+/// An invalid retry policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PolicyError {
     /// A first delay is too short.
     #[error("the first delay of a retry is {0} ms; give at least {DELAY_MS_MIN} ms")]
     DelayTooShort(u64),
-    /// A longest delay is below its first.
+    /// A maximum delay is below the corresponding first delay.
     #[error("the longest delay of a retry ({max} ms) is below the first ({first} ms); raise it")]
     MaxBelowFirst {
         /// First delay, ms.
@@ -74,7 +76,7 @@ pub enum PolicyError {
         /// Longest delay, ms.
         max: u64,
     },
-    /// Jitter that leaves little of the schedule.
+    /// The jitter exceeds 50%.
     #[error("a jitter of {0} % is too much; give at most 50 %")]
     Jitter(u8),
     /// Lifetime out of bounds.
@@ -85,10 +87,10 @@ pub enum PolicyError {
 }
 
 impl Policy {
-    /// Finds what cannot be meant.
+    /// Validates the policy.
     ///
     /// # Errors
-    /// The first field that is out of bounds.
+    /// Reports the first field that is out of bounds.
     pub fn validate(&self) -> Result<(), PolicyError> {
         for (first, max) in [
             (self.first_ms, self.max_ms),
@@ -115,20 +117,22 @@ impl Policy {
         now.plus(self.lifetime_ms)
     }
 
-    /// When the sender of a message that is appended now is told of a delay.
+    /// Returns when the delay notification is due for a message appended at `now`.
     pub fn notice(&self, now: Timestamp) -> Option<Timestamp> {
         self.notice_ms
             .map(|ms| now.plus(ms))
             .filter(|notice| *notice < self.expires(now))
     }
 
-    /// The retry time for a lease session's lost items after the first loss (see [`crate::Command::ExpireSession`]).
+    /// The retry time for a lease session's lost items after the first loss (see
+    /// [`crate::Command::ExpireSession`]).
     pub fn lost_attempt_retry_at(&self, now: Timestamp, jitter: f64) -> Timestamp {
         now.plus(self.add_jitter(self.first_ms, jitter))
     }
 
-    /// What lies at least between an attempt like this one and a retry that is drawn back to expiry: the first delay of its
-    /// schedule. No more than half the lifetime, so that a first delay of nearly all of it leaves a second attempt.
+    /// Returns the minimum gap between this attempt and a retry moved up to the expiry time: the
+    /// schedule's first delay. Capped at half the lifetime, so that a very long first delay still
+    /// allows a second attempt.
     fn min_delay_ms(&self, history: AttemptHistory) -> u64 {
         let first = match history.unreached {
             0 => self.first_ms,
@@ -141,12 +145,13 @@ impl Policy {
         least.min(self.lifetime_ms / 2)
     }
 
-    /// For how long mail is tried at least once it can be delivered. A policy that gives up sooner is followed.
+    /// Returns how long overdue mail is retried once delivery is possible again. Never exceeds the
+    /// policy's lifetime.
     pub fn overdue_ms(&self) -> u64 {
         OVERDUE_MS.min(self.lifetime_ms)
     }
 
-    /// Jitter only adds.
+    /// Adds jitter to a delay. Never shortens it.
     fn add_jitter(&self, delay_ms: u64, jitter: f64) -> u64 {
         let jitter = if jitter.is_finite() {
             jitter.clamp(0.0, 1.0)
@@ -154,36 +159,37 @@ impl Policy {
             0.0
         };
         let part = delay_ms as f64 * f64::from(self.jitter_percent.min(100)) / 100.0;
-        // Below 2^53 for any valid policy, so the conversions lose nothing that matters; casts saturate.
+        // Below 2^53 for any valid policy, so the conversions lose nothing that matters; casts
+        // saturate.
         (delay_ms as f64 + part * jitter) as u64
     }
 }
 
-/// What was tried, the attempt that just ended included.
+/// An item's attempt history, including the attempt that just ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AttemptHistory {
     /// Attempts in which a host was offered the message.
     pub attempts: u32,
-    /// Attempts in a row in which no host took a session; 0 after one in which one did.
+    /// Consecutive attempts in which no host accepted a session. Reset to 0 once one does.
     pub unreached: u32,
     /// The attempt that just ended lost its connection after the final dot.
     pub ambiguous: bool,
 }
 
-/// The decision.
+/// The retry decision for an item.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RetryDecision {
-    /// Due again then.
+    /// Retry at this time.
     Retry(Timestamp),
-    /// The rest fails now.
+    /// Fail the remaining recipients now.
     GiveUp,
 }
 
-/// Decides what becomes of an item's open recipients. `jitter`, drawn by the caller, is in 0.0 ..= 1.0.
+/// Decides whether to retry an item's unfinished recipients. `jitter` is a random value in
+/// `0.0..=1.0`.
 ///
-/// The last attempt is made when the item expires, not before: a retry that would come later is drawn back to
-/// `expires`, unless that is less than the first delay away. Then the attempt that just ended was the last: another one so
-/// soon would only find what it found.
+/// A retry that would fall after `expires` is moved up to `expires`. If that is less than the first
+/// delay away, the item is given up instead, since so early a retry would get the same result.
 pub fn next(
     policy: &Policy,
     history: AttemptHistory,
@@ -211,9 +217,9 @@ pub fn next(
     retry_before(policy, history, now, expires, delay, jitter)
 }
 
-/// As [`next`], for mail that expired before it could be delivered, which it can `since` then: it is tried for
-/// [`Policy::overdue_ms`]. What was tried before the outage says nothing of now, so the delays begin anew: each is as long as the
-/// time that has passed.
+/// Like [`next`], for mail that expired while delivery was impossible. It is retried for
+/// [`Policy::overdue_ms`] from `since`, when delivery became possible. The backoff restarts,
+/// because attempts before the outage are irrelevant: each delay equals the time elapsed.
 pub fn next_overdue(
     policy: &Policy,
     history: AttemptHistory,
@@ -231,7 +237,7 @@ pub fn next_overdue(
     retry_before(policy, history, now, end, delay, jitter)
 }
 
-/// After `delay`, or at the `end`, or not at all.
+/// Schedules a retry after `delay` or at `end`, or gives up if `end` is too close.
 fn retry_before(
     policy: &Policy,
     history: AttemptHistory,
@@ -329,7 +335,7 @@ mod tests {
         );
     }
 
-    /// An attempt 1 ms before expiry was repeated 1 ms later.
+    /// An attempt 1 ms before expiry must not be repeated 1 ms later.
     #[test]
     fn no_final_retry_if_expiry_is_within_the_first_delay() {
         let policy = Policy::default();
@@ -420,7 +426,7 @@ mod tests {
         );
     }
 
-    /// All that failed together came back together, and a tenth of it before the time that a host had named.
+    /// A retry must never come before the time that a host requested.
     #[test]
     fn jitter_only_adds() {
         let policy = Policy::default();
@@ -441,7 +447,8 @@ mod tests {
         );
     }
 
-    /// When the attempts of mail are that could be delivered from 0 on, in minutes, if all end like this one.
+    /// Returns the attempt times, in minutes, for overdue mail that is deliverable from time 0 if
+    /// every attempt ends like `history`.
     fn overdue_attempts(history: AttemptHistory) -> Vec<u64> {
         let policy = Policy::default();
         let (mut at, mut attempts) = (Timestamp(0), Vec::new());

@@ -1,5 +1,5 @@
-//! What is kept of a message while it lives. A row stays below 1 KiB (the metadata store's journal recovers whole
-//! batches of small values after a power cut; see `queue_node::state`).
+//! The rows stored for a queued message. Each row stays below 1 KiB, because the metadata store's
+//! journal recovers whole batches of small values after a power cut. See `queue_node::state`.
 
 use std::sync::Arc;
 
@@ -9,18 +9,18 @@ use crate::{
     ItemId, LeaseSessionId, LeaseToken, Origin, Owner, RecipientResult, Timestamp, Verdict,
 };
 
-/// Where a part of a body lies: in the data of the entry at `index` of this group.
+/// The location of part of a body, within the data of this group's log entry at `index`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Extent {
     /// Raft index.
     pub index: u64,
-    /// Octets into the entry's data.
+    /// Byte offset into the entry's data.
     pub offset: u64,
-    /// Octets.
+    /// Length in bytes.
     pub length: u64,
 }
 
-/// One a message.
+/// The stored row of a queued message.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Message {
     /// See [`crate::MessageFacts`].
@@ -29,23 +29,23 @@ pub struct Message {
     pub class: Arc<str>,
     /// See [`crate::MessageFacts`].
     pub priority: i8,
-    /// Empty: the null path.
+    /// The envelope sender. Empty for the null path.
     pub return_path: Arc<str>,
-    /// The edge's wall clock.
+    /// Arrival time by the edge's wall clock.
     pub arrived: Timestamp,
-    /// Cluster time of its Append: what its age is counted from.
+    /// Cluster time of the Append, from which the message's age is measured.
     pub appended: Timestamp,
-    /// When what is left of it fails.
+    /// When any undelivered recipients fail.
     pub expires: Timestamp,
-    /// When the sender is told of the delay.
+    /// When the delay notification is due.
     pub notice: Option<Timestamp>,
-    /// Octets of the body.
+    /// Body size in bytes.
     pub size: u64,
-    /// Of the body; where there is a `head`, of what follows it.
+    /// Digest of the body, excluding the `head` if there is one.
     pub digest: Digest,
     /// See [`crate::MessageFacts`].
     pub head: Option<HeadDigest>,
-    /// Octets of the header block.
+    /// Size of the header block in bytes.
     pub header_size: u32,
     /// BODY=8BITMIME was declared.
     pub eight_bit: bool,
@@ -53,24 +53,24 @@ pub struct Message {
     pub smtputf8: bool,
     /// The body, in order.
     pub body: Vec<Extent>,
-    /// Items that live.
+    /// Number of items still in the queue.
     pub items_left: u32,
-    /// A report is never reported on.
+    /// Whether this message is a DSN. A DSN never triggers another.
     pub is_report: bool,
-    /// The worst end of its items so far.
+    /// The worst outcome among the message's items so far.
     pub ending: MessageOutcome,
-    /// Who brought it.
+    /// Where the message came from.
     pub origin: Arc<Origin>,
     /// W3C traceparent.
     pub trace_context: Arc<str>,
     /// See [`crate::MessageFacts`].
     pub dsn: Option<Arc<MessageDsn>>,
-    /// Recipients that ended, and whose sender was not told yet.
+    /// The pending DSN for recipients that have ended but are not yet reported.
     pub pending_dsn: Option<PendingDsn>,
 }
 
 impl Message {
-    /// What its body must be.
+    /// Returns the expected digest of the body.
     pub fn body_digest(&self) -> BodyDigest {
         BodyDigest {
             head: self.head,
@@ -79,64 +79,66 @@ impl Message {
     }
 }
 
-/// What a report will be about, and when it is due: its row in `timers` has [`ItemId::REPORT`] as number.
+/// The scope and due time of a message's pending DSN. Its row in `timers` uses [`ItemId::REPORT`]
+/// as the item number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PendingDsn {
-    /// How many.
+    /// Number of unreported recipients.
     pub recipients: u32,
     /// Items that are [`ItemState::Settled`].
     pub items: u32,
-    /// When the sender is told.
+    /// When the DSN is due.
     pub due: Timestamp,
 }
 
-/// One an item.
+/// The stored row of a queue item: one message to one destination.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Item {
-    /// Where it goes.
+    /// The item's destination.
     pub destination: Destination,
-    /// What is happening to it.
+    /// The item's lifecycle state.
     pub state: ItemState,
     /// Attempts that reached a host.
     pub attempts: u32,
-    /// Attempts in a row that reached no host; they have a schedule of their own.
+    /// Consecutive attempts that reached no host. These use a separate retry schedule.
     pub unreached: u32,
-    /// Grants that ended without a word (see `LOST_ATTEMPTS_MAX`).
+    /// Leases that ended without a result. See `LOST_ATTEMPTS_MAX`.
     pub lost_attempts: u32,
-    /// What is to happen when the present lease ends.
+    /// An admin action to apply when the current lease ends.
     pub pending_action: Option<PendingAction>,
-    /// Recipients of the item.
+    /// Number of recipients.
     pub recipients: u32,
-    /// Those that are not terminal.
+    /// Number of recipients without a final outcome.
     pub recipients_left: u32,
-    /// The sender was told of the delay.
+    /// Whether the delay notification was sent.
     pub notice_sent: bool,
-    /// The next of notice and expiry: the key of its row in `timers` while it is Waiting.
+    /// The time of the next delay notification or expiry. Keys the item's row in `timers` while it
+    /// is waiting.
     pub timer: Timestamp,
-    /// The last deferral, for people; at most [`crate::RESULT_TEXT_MAX`] octets.
+    /// Text of the last deferral, at most [`crate::RESULT_TEXT_MAX`] bytes.
     pub reason: Arc<str>,
     /// See [`crate::ItemFacts`].
     pub owner: Option<Arc<Owner>>,
-    /// Its recipients of which the sender was not told yet.
+    /// Number of ended recipients not yet reported to the sender.
     pub unreported: u32,
 }
 
 impl Item {
-    /// Whose mail it is.
+    /// Returns the tenant that owns the item.
     pub fn tenant<'a>(&'a self, message: &'a Message) -> &'a Arc<str> {
         self.owner
             .as_ref()
             .map_or(&message.tenant, |owner| &owner.tenant)
     }
 
-    /// What the delivery pools choose by.
+    /// Returns the mail class, which delivery pools select on.
     pub fn class<'a>(&'a self, message: &'a Message) -> &'a Arc<str> {
         self.owner
             .as_ref()
             .map_or(&message.class, |owner| &owner.class)
     }
 
-    /// The lane in which it waits.
+    /// Returns the item's scheduler lane: its destination, class and tenant.
     pub fn lane(&self, message: &Message) -> LaneKey {
         LaneKey {
             destination: self.destination.clone(),
@@ -145,7 +147,8 @@ impl Item {
         }
     }
 
-    /// Who had the right to relay it; empty: anybody may send to its recipients.
+    /// Returns the principal that was allowed to relay the item. Empty if anyone may send to its
+    /// recipients.
     pub fn principal<'a>(&'a self, message: &'a Message) -> &'a str {
         match &self.owner {
             Some(owner) => &owner.principal,
@@ -154,75 +157,76 @@ impl Item {
     }
 }
 
-/// Names a lane: one tenant's mail of one class for one destination. It is derived from rows, and no row has it.
+/// Identifies a scheduler lane: one tenant's mail of one class for one destination. Derived from
+/// rows and never stored.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LaneKey {
-    /// Where it goes.
+    /// The destination.
     pub destination: Destination,
-    /// The delivery pools choose by it.
+    /// The mail class, which delivery pools select on.
     pub class: Arc<str>,
-    /// Whose mail it is.
+    /// The owning tenant.
     pub tenant: Arc<str>,
 }
 
 impl ItemId {
-    /// Number that no item has. A message's own row in `timers` has it: its report is due.
+    /// Reserved item number that marks a message's DSN timer in `timers`.
     pub const REPORT: u32 = u32::MAX;
 }
 
 /// The states of an item.
 #[derive(Clone, PartialEq, Debug)]
 pub enum ItemState {
-    /// For its time, or for a delivery node with room. Its row is in `due`.
+    /// Waiting for its due time or for a delivery node with capacity. Indexed in `due`.
     Waiting {
-        /// When it may be granted.
+        /// When the item may be leased.
         due: Timestamp,
     },
-    /// Its row is in `inflight`.
+    /// Leased to a delivery node. Indexed in `inflight`.
     Leased {
-        /// Whose.
+        /// The lease session that holds the item.
         session: LeaseSessionId,
-        /// The fencing number.
+        /// The fencing token.
         token: LeaseToken,
-        /// When the leader asks `still working?`.
+        /// When the leader checks whether the node is still working on the item.
         deadline: Timestamp,
     },
-    /// Kept back until a person releases it; it does not expire. Its row is in `held`.
+    /// Held until an administrator releases it, and never expires. Indexed in `held`.
     Held {
-        /// By whom, or `lost attempts`.
+        /// Why or by whom the item was held, or `lost attempts`.
         reason: Arc<str>,
     },
-    /// All its recipients have ended, and the sender is still to be told of some.
+    /// All recipients have ended, but some still need a DSN.
     Settled,
 }
 
-/// A decision that waits for the end of a lease.
+/// An admin action deferred until the item's lease ends.
 #[derive(Clone, PartialEq, Debug)]
 pub enum PendingAction {
-    /// Becomes Held.
+    /// Hold the item.
     Hold {
-        /// Why.
+        /// The reason for the hold.
         reason: Arc<str>,
     },
-    /// Is deleted.
+    /// Delete the item.
     Drop,
 }
 
-/// One a recipient: a row each keeps rows small.
+/// The stored row of a recipient. One row per recipient keeps rows small.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Recipient {
-    /// As it is to stand in RCPT.
+    /// The address as sent in RCPT.
     pub address: Arc<str>,
     /// The last result; terminal when Delivered or Failed.
     pub result: Option<RecipientResult>,
     /// See [`crate::ItemFacts`].
     pub dsn: Option<Arc<RecipientDsn>>,
-    /// It ended then, and the sender was not told yet.
+    /// When the recipient ended, if that has not yet been reported to the sender.
     pub unreported_since: Option<Timestamp>,
 }
 
 impl Recipient {
-    /// Whether nothing more becomes of it.
+    /// Whether the recipient has a final outcome.
     pub fn is_ended(&self) -> bool {
         let verdict = self.result.as_ref().map(|result| result.verdict);
         self.unreported_since.is_some()
@@ -233,27 +237,27 @@ impl Recipient {
 /// Key of a recipient's row.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct RecipientId {
-    /// Of which item.
+    /// The queue item.
     pub item: ItemId,
-    /// Position.
+    /// Index of the recipient in the item.
     pub number: u32,
 }
 
-/// Key of every Waiting item, also of those due at once. Sorted so that one destination's mail within a minute lies
-/// together and can be skipped in one seek.
+/// Index key of a waiting item, including items due immediately. Ordered so that one destination's
+/// mail within a minute is contiguous and can be skipped with one seek.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct DueKey {
     /// `due` in whole minutes.
     pub minute: u64,
-    /// The delivery pools choose by it.
+    /// The mail class, which delivery pools select on.
     pub class: Arc<str>,
-    /// Where it goes.
+    /// The item's destination.
     pub destination: Destination,
     /// Negated priority: the most urgent first.
     pub rank: i8,
-    /// When it may be granted.
+    /// When the item may be leased.
     pub due: Timestamp,
-    /// Which.
+    /// The queue item.
     pub item: ItemId,
 }
 
@@ -283,26 +287,26 @@ impl DueKey {
 pub struct LeaseSession {
     /// The node's name.
     pub node: Arc<str>,
-    /// Of its process.
+    /// Identifies the node's process.
     pub incarnation: [u8; 16],
-    /// Of the request that opened it, within the process; 0 before version 2.
+    /// Sequence number of the opening request within the process. 0 before version 2.
     pub sequence: u64,
-    /// Of its kernel.
+    /// Boot ID of the node's kernel.
     pub boot_id: Arc<str>,
     /// Cluster time of the entry that opened it.
     pub opened: Timestamp,
 }
 
-/// What is in flight under a lease session.
+/// The index row of an item leased to a session.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct InFlight {
-    /// The fencing number.
+    /// The fencing token.
     pub token: LeaseToken,
-    /// When the leader asks `still working?`.
+    /// When the leader checks whether the node is still working on the item.
     pub deadline: Timestamp,
 }
 
-/// Counts of a destination; the row goes when all are 0.
+/// Item counts for one destination. The row is deleted when all are 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct DestinationCounts {
     /// Items Waiting.
@@ -313,70 +317,72 @@ pub struct DestinationCounts {
     pub held: u64,
 }
 
-/// What is remembered of a finished message, for [`crate::DEDUPE_MS`] after its Append.
+/// The dedupe record of a finished message, kept for [`crate::DEDUPE_MS`] after its Append.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Finished {
-    /// Tells a retry from another body under the same id.
+    /// Body digest, which distinguishes a retry from a different body with the same ID.
     pub digest: Digest,
-    /// Cluster time at which it is forgotten.
+    /// Cluster time at which this record expires.
     pub expires_at: Timestamp,
-    /// How it ended, for people.
+    /// The message's outcome, for display.
     pub ending: MessageOutcome,
 }
 
-/// How a message ended: the worst end of its recipients.
+/// A message's outcome: the worst outcome among its recipients.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum MessageOutcome {
     /// Every recipient was delivered.
     #[default]
     Delivered,
-    /// A recipient failed; a report was written if there was somebody to report to.
+    /// A recipient failed. A bounce was queued if the sender can receive one.
     Failed,
-    /// A person deleted it.
+    /// An administrator deleted the message.
     Dropped,
 }
 
-/// Key of `forgets`: rows of `finished` that the sweep in order of ULIDs does not find in time, because the message
-/// is much younger than its ULID (a big one that came in slowly). Few.
+/// Key of `forgets`, the expiry index for the few `finished` rows that the ULID-ordered sweep would
+/// not find in time. These messages were appended long after their ULID time, such as slow large
+/// uploads.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct ForgetKey {
-    /// Cluster time.
+    /// Expiry, in cluster time.
     pub at: Timestamp,
-    /// Which.
+    /// The message ID.
     pub message: Ulid,
 }
 
-/// A big message that is still coming in.
+/// A large message that is still being uploaded in chunks.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Upload {
     /// Its chunks so far, in order.
     pub chunks: Vec<Extent>,
-    /// Octets so far.
+    /// Bytes received so far.
     pub bytes: u64,
     /// Cluster time of the last chunk.
     pub last: Timestamp,
 }
 
-/// Key of `timers`: the next of notice and expiry of an item. Only a Waiting item has a row: a Leased one expires at its
-/// next settle and a Held one not at all, so that none of them stands in the way of the leader's scan.
+/// Key of `timers`: an item's next delay notification or expiry. Only waiting items have a row,
+/// which keeps the leader's scan short. A leased item expires at its next settle and a held one
+/// never does.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct TimerKey {
-    /// Cluster time.
+    /// When the timer fires, in cluster time.
     pub at: Timestamp,
-    /// Whose.
+    /// The queue item.
     pub item: ItemId,
 }
 
-/// One row a shard.
+/// A shard's counters and cursors, stored as a single row.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub struct ShardState {
     /// The highest cluster time applied.
     pub time: Timestamp,
     /// Live messages.
     pub messages: u64,
-    /// Octets of their bodies.
+    /// Total body size of live messages, in bytes.
     pub bytes: u64,
-    /// Octets of uploads.
+    /// Total size of incomplete uploads, in bytes.
     pub upload_bytes: u64,
     /// Items Waiting.
     pub waiting: u64,
@@ -384,13 +390,13 @@ pub struct ShardState {
     pub leased: u64,
     /// Items Held.
     pub held: u64,
-    /// Where the sweep of `finished` goes on: no row below this ULID is its business.
+    /// Cursor of the `finished` sweep. Rows below this ULID are not visited.
     pub sweep_from: Ulid,
     /// Cluster time before which the sweep of `finished` finds nothing.
     pub sweep_at: Timestamp,
-    /// Where the sweep of `forgets` goes on.
+    /// Cursor of the `forgets` sweep.
     pub forget_from: Timestamp,
-    /// What was set by [`crate::Command::SetVersion`]; 0: nothing yet, which is version 1.
+    /// The version set by [`crate::Command::SetVersion`]. 0 means version 1.
     pub version: u32,
     /// Rows in `records`.
     pub records: u64,
@@ -398,5 +404,5 @@ pub struct ShardState {
     pub next_record_expiry: Option<crate::RecordExpiry>,
 }
 
-/// Key of a message's rows; here for symmetry of the tables.
+/// Key of a message's rows, named for symmetry with the other tables.
 pub type MessageId = Ulid;

@@ -16,19 +16,20 @@ use crate::{
 pub trait Table<K, V> {
     /// The row at `key`.
     fn get(&self, key: &K) -> Option<Arc<V>>;
-    /// Writes or replaces it.
+    /// Inserts or replaces the row at `key`.
     fn put(&mut self, key: K, row: V);
-    /// Removes it; nothing happens where there is none.
+    /// Removes the row at `key`, if any.
     fn delete(&mut self, key: &K);
-    /// At most `limit` rows from `from` on (`None`: from the first), in order of keys.
+    /// Returns at most `limit` rows in key order, starting at `from` or else at the first row.
     fn range(&self, from: Option<&K>, limit: usize) -> Vec<(K, Arc<V>)>;
 }
 
-/// All tables of one shard. Implementations: [`MemoryRows`] here, the durable one in `queue_node::state`.
+/// All tables of one shard. Implementations: [`MemoryRows`] here, the durable one in
+/// `queue_node::state`.
 pub trait Rows {
-    /// The one row of the shard.
+    /// Returns the shard's state row.
     fn shard(&self) -> ShardState;
-    /// Writes it.
+    /// Writes the shard's state row.
     fn set_shard(&mut self, state: ShardState);
     /// Live messages.
     fn messages(&mut self) -> &mut dyn Table<Ulid, Message>;
@@ -44,13 +45,13 @@ pub trait Rows {
     fn held(&mut self) -> &mut dyn Table<ItemId, ()>;
     /// Counts by destination.
     fn destinations(&mut self) -> &mut dyn Table<Destination, DestinationCounts>;
-    /// Finished messages that are remembered.
+    /// Dedupe records of finished messages.
     fn finished(&mut self) -> &mut dyn Table<Ulid, Finished>;
-    /// When some of `finished` are forgotten (see [`ForgetKey`]).
+    /// Expiry index for some `finished` rows. See [`ForgetKey`].
     fn forgets(&mut self) -> &mut dyn Table<ForgetKey, ()>;
-    /// Big messages that are coming in.
+    /// Large messages that are being uploaded.
     fn uploads(&mut self) -> &mut dyn Table<Ulid, Upload>;
-    /// Lease sessions that live.
+    /// Open lease sessions.
     fn sessions(&mut self) -> &mut dyn Table<LeaseSessionId, LeaseSession>;
     /// The next notice or expiry of each Waiting item.
     fn timers(&mut self) -> &mut dyn Table<TimerKey, ()>;

@@ -1,29 +1,38 @@
-//! Who gets what next: the leader's picture of the Waiting items of one shard. Pure; effects keep it current, and a
-//! bounded scan of `due` fills it.
+//! The leader's scheduler, which decides which waiting item of a shard goes to which delivery node.
+//! Pure: effects keep it current, and a bounded scan of `due` fills it.
 //!
-//! A *lane* is one tenant's mail of one class for one destination ([`LaneKey`]). Each consumer (a lease session with a stream)
-//! serves tenants in turn, and each tenant's lanes in turn. RAM holds at most [`HEADS_PER_LANE_MAX`] items of a lane and
-//! [`HEADS_PER_SHARD_MAX`] in all, and a small reserve; the rest stays on disk and is read when there is room, so a dead
-//! destination with millions of items costs neither memory nor credit.
+//! A *lane* is one tenant's mail of one class for one destination ([`LaneKey`]). Each *consumer* (a
+//! lease session with an open stream) serves tenants round-robin, and each tenant's lanes
+//! round-robin. A *head* is a waiting item cached in memory. There are at most
+//! [`HEADS_PER_LANE_MAX`] per lane and [`HEADS_PER_SHARD_MAX`] in total, plus a small reserve. The
+//! rest stay on disk until there is room, so a dead destination with millions of items costs
+//! neither memory nor credit.
 //!
-//! The keys of `due` have no tenant: the lanes of one destination and class, a *group*, lie mixed on disk. Three readers
-//! share the work. The *scan* moves the cursor, and seeks over the rest of a group's minute when it meets a full lane. The
-//! *survey* reads that rest once, slowly, for the other tenants' rows. A lane with room *reads on* in the span that it left on disk.
-//! While memory is full and the scan stands still, the *sweep* reads beyond the cursor and offers what is due to the reserve.
+//! The keys of `due` have no tenant, so the lanes of one destination and class (a *group*) are
+//! interleaved on disk. Several readers share the work:
+//! - The *scan* advances the cursor. When it meets a full lane, it skips the rest of that group's
+//!   minute.
+//! - The *survey* reads the skipped range once, slowly, to find other tenants' rows.
+//! - A lane with room *refills* from its *span*, the range it left on disk.
+//! - While memory is full and the scan is stalled, the *sweep* reads past the cursor and offers due
+//!   items to the reserve.
 //!
-//! **Invariant:** every row of `due` below the cursor is a head here, or picked, or within its lane's span, or within the span
-//! that the survey has still to read of its group.
+//! **Invariant:** every row of `due` below the cursor is a head, is picked, lies in its lane's
+//! span, or lies in the range of its group that the survey has yet to read.
 //!
-//! **Starvation bound:** a tenant with a lane that can go on (a ready item, an open window, its octets within [`BYTE_SHARE_DIVISOR`],
-//! its destination's within what is left of the credit, neither Busy nor parked) gets its turn within as many picks as the
-//! consumer's ring has tenants, and that lane within as many of those turns as the tenant has lanes there. Within a lane the most
-//! urgent goes first, but each [`AGING_INTERVAL`]th pick takes the oldest of the least urgent.
+//! **Starvation bound:** a lane is eligible if it has a ready item and an open window, its bytes
+//! are within [`BYTE_SHARE_DIVISOR`], its destination's bytes are within the remaining credit, and
+//! it is neither busy nor parked. A tenant with an eligible lane is served within as many picks as
+//! the consumer's ring has tenants. The lane is served within as many of those turns as the tenant
+//! has lanes in the ring. Within a lane the highest priority goes first, but every
+//! [`AGING_INTERVAL`]th pick takes the oldest item of the lowest priority.
 //!
-//! **Lateness bound:** rows of a minute are in the order of their urgency. Where a full lane left some on disk, one that is due may
-//! lie behind a more urgent one that is due later, and is read with it: before the minute ends in which both are due. A row that
-//! the scan passed over waits for the survey: a second for each 20,000 rows before it, times the groups that are being surveyed.
-//! A due row beyond a cursor that stands still waits for a pass of the sweep, at the same pace, and for the rest between two
-//! passes; for more of them where its lane or its tenant has used up its part of the reserve.
+//! **Lateness bound:** the rows of one minute are ordered by priority. If a full lane left rows on
+//! disk, a due row may sit behind a higher-priority row that is due later; both are read before
+//! their minute ends. A row that the scan skipped waits for the survey: one second per 20,000
+//! preceding rows, times the number of groups being surveyed. A due row past a stalled cursor waits
+//! for one sweep pass at the same rate, plus the pause between passes. It waits for more passes if
+//! its lane or tenant has used up its share of the reserve.
 
 mod behind;
 mod consumer;
@@ -57,16 +66,17 @@ pub use load::LOAD_ROWS_MAX;
 pub use parks::PARKS_MAX;
 pub use survey::{SURVEY_EVERY_MS, SURVEY_ROWS};
 
-/// Heads of one lane in memory: seconds of work for a fast next hop, while the next are read.
+/// Maximum items of one lane cached in memory. Seconds of work for a fast next hop, enough to cover
+/// reading more.
 pub const HEADS_PER_LANE_MAX: usize = 1_000;
 
-/// Heads in memory, and lanes: about 20 MB a shard where the lanes are long.
+/// Maximum cached items per shard, and also maximum lanes. About 20 MB per shard with long lanes.
 pub const HEADS_PER_SHARD_MAX: usize = 100_000;
 
 /// Items that are due within this time are read ahead, ms.
 pub const READ_AHEAD_MS: u64 = 2 * 60 * 1000;
 
-/// How much of what waits is kept in memory.
+/// Limits on the number of waiting items cached in memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
     /// Items of one lane.
@@ -84,50 +94,54 @@ impl Default for Limits {
     }
 }
 
-/// What a consumer has room for.
+/// The remaining capacity of a consumer (a connected lease session).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Credit {
     /// Items.
     pub items: usize,
-    /// Octets of bodies. The last item may exceed it: a body larger than all credit must go out too.
+    /// Body bytes. The last item may exceed this, so that a body larger than the whole credit can
+    /// still be sent.
     pub bytes: u64,
 }
 
-/// An item for which a grant is on its way through the log.
+/// An item whose lease grant is proposed but not yet applied.
 #[derive(Debug)]
 struct Picked {
     session: LeaseSessionId,
-    /// To put it back; `None`: it is not Waiting any more, or never was (a reservation).
+    /// The lane and entry to restore if the grant fails. `None` if the item is no longer waiting,
+    /// or never was (a reservation).
     restore: Option<(LaneKey, Head)>,
-    /// For an express grant: its Append may turn out to be a duplicate.
+    /// Whether this is an express grant, whose Append may turn out to be a duplicate.
     reserved: bool,
-    /// There is no grant: it is kept back until then.
+    /// If set, there is no grant and the item is postponed until this time.
     until: Option<Timestamp>,
 }
 
-/// See the module's text.
+/// Decides which waiting items of one shard are leased to which delivery node.
 #[derive(Debug, Default)]
 pub struct Scheduler {
     now: Timestamp,
     lanes: Lanes,
     consumers: BTreeMap<LeaseSessionId, Consumer>,
     picked: BTreeMap<ItemId, Picked>,
-    /// When a destination stops to be Busy for a consumer.
+    /// When each destination stops being busy for a consumer.
     busy: BTreeSet<(Timestamp, LeaseSessionId, Destination)>,
     /// When a lane stops being parked for a consumer.
     parks: BTreeSet<(Timestamp, LeaseSessionId, LaneKey)>,
-    /// What is kept back, and until when; each is in `picked` too.
+    /// Postponed items by end time. Each is also in `picked`.
     postponed: BTreeSet<(Timestamp, ItemId)>,
-    /// Rows of `due` below it were read; `None`: none.
+    /// Rows of `due` below this key have been read. `None` if none have.
     cursor: Option<DueKey>,
-    /// Memory had no room for the row at the cursor, which is due then; reading goes on when it has.
+    /// Due time of the row at the cursor, if memory had no room for it. The scan resumes when there
+    /// is room.
     stalled_on: Option<Timestamp>,
     survey: Survey,
     sweep: Sweep,
 }
 
 impl Scheduler {
-    /// A lease session's stream is there. `classes`: what it takes; empty: all. Called again, it changes the classes.
+    /// Registers a lease session's stream. `classes` lists the mail classes it accepts; empty means
+    /// all. Calling it again changes the classes.
     pub fn connect(&mut self, session: LeaseSessionId, classes: Vec<Arc<str>>) {
         let consumer = self.consumers.entry(session).or_default();
         if !consumer.connect(classes) {
@@ -138,7 +152,7 @@ impl Scheduler {
         }
     }
 
-    /// The stream is gone; what the lease session holds stays its own, and its parks end.
+    /// Handles a closed stream. The session keeps its leases, and its lanes are unparked.
     pub fn disconnect(&mut self, session: LeaseSessionId) {
         self.end_parks(session);
         if let Some(consumer) = self.consumers.get_mut(&session) {
@@ -146,7 +160,8 @@ impl Scheduler {
         }
     }
 
-    /// How many unsettled items of each lane of a destination a consumer wants ([`WINDOW_ITEMS`] until it says so).
+    /// Sets the maximum unsettled items a consumer wants per lane of a destination. Defaults to
+    /// [`WINDOW_ITEMS`].
     pub fn window(&mut self, session: LeaseSessionId, destination: &Destination, items: u32) {
         if let Some(consumer) = self.consumers.get_mut(&session) {
             consumer.set_window(destination, items);
@@ -154,7 +169,7 @@ impl Scheduler {
         }
     }
 
-    /// Nothing of a destination goes to a consumer before `until`.
+    /// Stops leasing a destination's items to a consumer before `until`.
     pub fn busy(&mut self, session: LeaseSessionId, destination: &Destination, until: Timestamp) {
         let Some(consumer) = self.consumers.get_mut(&session) else {
             return;
@@ -168,9 +183,9 @@ impl Scheduler {
         self.advance(self.now);
     }
 
-    /// Takes items for a consumer, as far as its credit goes: O(picked). `size` gives the octets that an item takes of
-    /// the credit. Each is the consumer's until [`crate::Effect::Granted`], [`crate::Effect::GrantSkipped`] or
-    /// [`Scheduler::unpick`].
+    /// Picks items for a consumer up to its credit, in O(picked). `size` returns the bytes an item
+    /// charges to the credit. Each item is reserved for the consumer until
+    /// [`crate::Effect::Granted`], [`crate::Effect::GrantSkipped`] or [`Scheduler::unpick`].
     pub fn pick(
         &mut self,
         now: Timestamp,
@@ -187,7 +202,8 @@ impl Scheduler {
             offer_lane(&self.lanes, consumer, &lane);
         }
         while credit.items > 0 && credit.bytes > 0 {
-            // A lane that cannot go on leaves the ring, and its tenant keeps the turn; whatever opens it again offers it again.
+            // A blocked lane leaves the ring and its tenant keeps the turn. Whatever unblocks the
+            // lane offers it again.
             let Some(id) = consumer.ring.pop() else {
                 break;
             };
@@ -226,18 +242,20 @@ impl Scheduler {
         found
     }
 
-    /// The grant of a picked or reserved item was not proposed, or the proposal was dropped.
+    /// Returns a picked or reserved item whose grant was not proposed or whose proposal was
+    /// dropped.
     pub fn unpick(&mut self, item: ItemId) {
         if let Some((lane, head)) = self.forget_pick(item).and_then(|picked| picked.restore) {
             self.insert(&lane, head);
         }
     }
 
-    /// Whether a new item could go to this consumer with its Append: nothing of its lane waits before it, the lane is
-    /// neither Busy nor parked, its window is open, and of the octets that are `left` of the credit enough are others'.
+    /// Whether a new item can be leased to this consumer within its Append. Its lane must have no
+    /// backlog, be neither busy nor parked, have an open window, and leave enough of the bytes in
+    /// `left` for others.
     ///
-    /// It passes other lanes of its destination only on credit that they do not need: a usual window must be left for each
-    /// lane that waits for its turn.
+    /// The item overtakes other lanes of its destination only with spare credit: a default window
+    /// must remain for each waiting lane.
     pub fn can_grant_on_append(
         &mut self,
         session: LeaseSessionId,
@@ -260,7 +278,8 @@ impl Scheduler {
             && !self.survey.may_find(lane)
     }
 
-    /// Counts an express grant that is on its way inside an Append. `size_bytes`: what it takes of the credit.
+    /// Reserves credit for an express grant proposed inside an Append. `size_bytes` is the number
+    /// of bytes charged.
     pub fn reserve(
         &mut self,
         session: LeaseSessionId,
@@ -286,7 +305,7 @@ impl Scheduler {
         self.lanes.has_ready(destination)
     }
 
-    /// When [`Scheduler::pick`] or [`Scheduler::load`] may find something that it does not find now.
+    /// Returns when [`Scheduler::pick`] or [`Scheduler::load`] may next have new work.
     pub fn next_wake(&self) -> Option<Timestamp> {
         let read = match (&self.cursor, self.stalled_on) {
             _ if self.wants_load() => self.now,
@@ -297,7 +316,7 @@ impl Scheduler {
                     .saturating_mul(60_000)
                     .saturating_sub(READ_AHEAD_MS),
             ),
-            // What makes room is a pick or an effect.
+            // Only a pick or an effect frees memory, so no timer is needed.
             _ => Timestamp(u64::MAX),
         };
         let busy = self.busy.first().map(|(until, ..)| *until);
@@ -316,7 +335,8 @@ impl Scheduler {
         self.lanes.heads()
     }
 
-    /// Time passes: what is due becomes ready, and pauses end. Every call that is told the time does this first.
+    /// Advances the clock: due items become ready and pauses end. Every method that takes the time
+    /// calls this first.
     pub fn advance(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
         for id in self.lanes.promote_due(self.now) {
@@ -339,25 +359,26 @@ impl Scheduler {
         }
     }
 
-    /// A Waiting item, from an effect or put back.
+    /// Adds a waiting item, from an effect or a returned pick.
     fn insert(&mut self, lane: &LaneKey, head: Head) {
         self.lanes.remove(head.item);
         let Some(cursor) = &self.cursor else { return };
         if head.key(lane) < *cursor {
             return self.cache_row(lane, head);
         }
-        // What is not read yet will be. But the scan may stand for long before another tenant's backlog.
+        // The scan will reach this row eventually, but another tenant's backlog may stall it for
+        // long, so try the reserve.
         if let Inserted::Ready(id) = self.lanes.insert_in_reserve(lane, head) {
             self.offer(id);
         }
     }
 
-    /// A row of `due` below the cursor becomes a head, where there is room.
+    /// Caches a row of `due` below the cursor, if there is room.
     fn cache_row(&mut self, lane: &LaneKey, head: Head) {
         match self.lanes.insert(lane, head) {
             Inserted::Ready(id) => self.offer(id),
             Inserted::Kept => {}
-            // Not even its lane is known: it is read again from here when there is room.
+            // No lane tracks this row, so rewind the cursor to reread it when there is room.
             Inserted::NoRoom => {
                 self.stalled_on = Some(head.due);
                 self.cursor = self.cursor.take().map(|cursor| cursor.min(head.key(lane)));
@@ -375,7 +396,7 @@ impl Scheduler {
     }
 }
 
-/// A lane may be open to a consumer again.
+/// Offers a lane to a consumer again, if it is open.
 fn offer_lane(lanes: &Lanes, consumer: &mut Consumer, key: &LaneKey) {
     if let Some((id, lane)) = lanes.find(key)
         && consumer.is_open(key)
@@ -384,7 +405,7 @@ fn offer_lane(lanes: &Lanes, consumer: &mut Consumer, key: &LaneKey) {
     }
 }
 
-/// The same for all lanes of a destination.
+/// Offers all open lanes of a destination to a consumer again.
 fn offer_destination(lanes: &Lanes, consumer: &mut Consumer, destination: &Destination) {
     for (id, lane) in lanes.of_destination(destination) {
         if consumer.is_open(&lane.key) {

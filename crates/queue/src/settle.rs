@@ -1,4 +1,4 @@
-//! Settle: results of an attempt, and the rule of fencing.
+//! Applies the results of a delivery attempt, fenced by lease token.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::{
     RecipientId, RecipientResult, SettleItem, SettleOutcome, Verdict,
 };
 
-/// When an item is due again that was settled without a word about it, ms: a leader always gives one.
+/// Fallback retry delay for a settle without a retry time, in ms. A leader always sets one.
 const DEFAULT_RETRY_MS: u64 = 5 * 60 * 1000;
 
 /// What the results of one settle changed.
@@ -17,7 +17,7 @@ const DEFAULT_RETRY_MS: u64 = 5 * 60 * 1000;
 struct MergeSummary {
     delivered: u32,
     failed: u32,
-    /// The last text of a result that is no success.
+    /// Text of the last unsuccessful result.
     reason: Option<Arc<str>>,
 }
 
@@ -49,7 +49,7 @@ impl Shard<'_> {
         }
     }
 
-    /// Results of the present grant: all count.
+    /// Applies all results of the current lease.
     fn settle_current(&mut self, settle: &SettleItem, before: &Item, message: &Message) {
         let id = settle.item;
         let mut item = before.clone();
@@ -69,7 +69,7 @@ impl Shard<'_> {
             count_attempt(&mut item, &settle.results);
         }
         let gives_up = settle.give_up && !settle.release && !dropped;
-        // Only what turned to failed now is reported on: a settle that is sent again changes nothing and tells nothing.
+        // Only new failures are reported, so a repeated settle causes no second bounce.
         let failed_now = merged.failed > 0 || (gives_up && item.recipients_left > 0);
         if gives_up && item.recipients_left > 0 {
             self.record_expired((id, before, message), Some(settle));
@@ -110,8 +110,9 @@ impl Shard<'_> {
         }
     }
 
-    /// Results of a grant that is over. A success is a fact, and to refuse it would deliver twice; a failure or
-    /// deferral must not disturb the attempt that runs now.
+    /// Applies results from a lease that has ended. Successes count, since ignoring them would
+    /// deliver twice. Failures and deferrals are ignored so that they cannot disturb the current
+    /// attempt.
     fn settle_stale(
         &mut self,
         settle: &SettleItem,
@@ -166,8 +167,8 @@ impl Shard<'_> {
         SettleOutcome::Applied
     }
 
-    /// Writes results to the recipients that are not terminal yet. What is terminal stays as it is. `wants_dsn`: the
-    /// sender hears of them later.
+    /// Writes results to the recipients that have no final outcome yet. `wants_dsn` is whether
+    /// final outcomes are reported in a batched DSN.
     fn merge(
         &mut self,
         settle: &SettleItem,
@@ -185,7 +186,8 @@ impl Shard<'_> {
             let number = result.recipient;
             let recipient = RecipientId { item: id, number };
             let needs_report = wants_dsn && self.needs_dsn(recipient, message, result);
-            // The rows of a single recipient that is terminal now are about to go.
+            // Skip the write for a sole recipient with a final outcome, since its row is about to
+            // be deleted.
             let last = item.recipients == 1 && result.verdict != Verdict::Deferred && !needs_report;
             if !last && !self.write_result(recipient, result, needs_report) {
                 continue;
@@ -207,7 +209,8 @@ impl Shard<'_> {
         merged
     }
 
-    /// False where the recipient is terminal. `needs_report`: the sender hears of it later.
+    /// Stores a recipient's result. Returns `false` if the recipient already has a final outcome.
+    /// `needs_report` marks it for a later DSN.
     fn write_result(
         &mut self,
         id: RecipientId,
@@ -229,7 +232,8 @@ impl Shard<'_> {
         true
     }
 
-    /// A recipient failed: so did the message, even if the last of its recipients is delivered.
+    /// Marks the message as failed. One failed recipient is enough, even if the last one is
+    /// delivered.
     pub(crate) fn note_failure(&mut self, id: ItemId, message: &Message) {
         if message.ending < MessageOutcome::Failed {
             let Some(row) = self.rows.messages().get(&id.message) else {
@@ -246,7 +250,8 @@ impl Shard<'_> {
     }
 }
 
-/// RFC 5321 4.5.4.1: hosts that cannot be reached are retried on a schedule of their own (see [`crate::retry`]).
+/// Counts an attempt. Unreachable hosts use a separate retry schedule (RFC 5321 4.5.4.1, see
+/// [`crate::retry`]).
 fn count_attempt(item: &mut Item, results: &[RecipientResult]) {
     item.lost_attempts = 0;
     if results.iter().all(|result| result.never_reached) {

@@ -1,11 +1,12 @@
-//! The delay notice and the expiry of items that wait.
+//! Delay notifications and expiry of waiting items.
 
 use crate::apply::Shard;
 use crate::planted::{Mutation, planted};
 use crate::{ItemState, ItemTimer, MessageOutcome};
 
 impl Shard<'_> {
-    /// A Leased item expires at its next settle, a Held one not at all; the leader may not have known yet.
+    /// Applies a timer to a waiting item. The state may have changed since the leader decided: a
+    /// leased item expires at its next settle, and a held one never does.
     pub(crate) fn item_timer(&mut self, timer: &ItemTimer) {
         let id = timer.item;
         let Some((before, message)) = self.item_with_message(id) else {

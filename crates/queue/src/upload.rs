@@ -1,4 +1,4 @@
-//! Big bodies that come in as chunks before their Append.
+//! Large bodies that are uploaded in chunks before their Append.
 
 use mail::Ulid;
 
@@ -6,18 +6,19 @@ use crate::apply::Shard;
 use crate::planted::{Mutation, planted};
 use crate::{Effect, Extent, Upload};
 
-/// An upload whose last chunk is this long ago is dropped, ms of cluster time. An edge sends a chunk at least every
-/// two minutes.
+/// Idle timeout of an upload, in ms of cluster time. An edge sends a chunk at least every two
+/// minutes.
 pub const UPLOAD_IDLE_MS: u64 = 10 * 60 * 1000;
 
-/// Chunks of one message: 50 MiB in chunks of 1 MiB, and as many short ones of a slow client. The row of the message
-/// names each of them.
+/// Maximum chunks per message. Allows 50 MiB in 1 MiB chunks, plus short chunks from a slow client.
+/// The message's row lists every chunk.
 pub const CHUNKS_MAX: usize = 256;
 
 impl Shard<'_> {
     pub(crate) fn body_chunk(&mut self, message: Ulid, seq: u32, size: u32) {
         let stored = Effect::ChunkStored { message, seq };
-        // The edge did not hear of its Append and begins again: let it come to the answer, keep nothing.
+        // The edge missed the Append's response and is retrying. Acknowledge the chunk without
+        // storing it.
         if self.known_digest(message).is_some() {
             return self.emit(stored);
         }
@@ -63,7 +64,8 @@ impl Shard<'_> {
         }
     }
 
-    /// The chunks become a body; `None`, and nothing is left of them, when they are not what the Append says.
+    /// Turns an upload's chunks into a body. If they do not match the Append, discards them and
+    /// returns `None`.
     pub(crate) fn take_upload(
         &mut self,
         message: Ulid,

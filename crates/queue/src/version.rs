@@ -1,9 +1,11 @@
 //! Versions of the state machine: what makes it safe to run two programs in one group.
 //!
-//! Replicas compute their rows from the same entries, so two programs that read an entry differently drift apart without
-//! anybody noticing (databend#19794). Hence: a program knows all behaviours up to [`NEWEST`], the rows say which one is
-//! in force, and an entry ([`Command::SetVersion`]) raises it, at one index for all replicas. The leader proposes that
-//! only when the program of every member knows the version; a program that does not know a command, or a version, halts.
+//! Replicas compute their rows from the same entries, so two programs that read an entry
+//! differently drift apart without anybody noticing (databend#19794). Hence: a program knows all
+//! behaviours up to [`NEWEST`], the rows say which one is in force, and an entry
+//! ([`Command::SetVersion`]) raises it, at one index for all replicas. The leader proposes that
+//! only when the program of every member knows the version; a program that does not know a command,
+//! or a version, halts.
 //!
 //! | version | since then |
 //! |---|---|
@@ -18,27 +20,30 @@ use crate::control::{ControlState, NodeRow};
 use crate::planted::{Mutation, planted};
 use crate::{Command, Effect, ItemFacts, MessageFacts, ShardState};
 
-/// What this program knows.
+/// The newest state machine version that this program supports.
 pub const NEWEST: u32 = 5;
 
-/// OpenSession requests have an order; before, each one superseded the lease sessions before it in the log.
+/// From this version, OpenSession requests are ordered. In earlier ones, each supersedes the
+/// sessions before it in the log.
 pub(crate) const OPENS_IN_ORDER: u32 = 2;
 
-/// The control group keeps documents.
+/// From this version, the control group stores config documents.
 pub const DOCUMENTS: u32 = 3;
 
-/// Items have owners, recipients wait to be reported on, heads lie apart.
+/// From this version, items have owners, DSNs are batched, and a body's head is stored separately.
 pub const GATHERED_REPORTS: u32 = 4;
 
-/// Shards keep records.
+/// From this version, shards store keyed records.
 pub const RECORDS: u32 = 5;
 
-/// From this version on a new one comes into force only when edges and delivery nodes know it too, and the control group's leader
-/// allows it (`leader/src/upgrade.rs`); before, the programs of a group's voters decided.
+/// From this version, an upgrade also needs support from edge and delivery nodes and approval by
+/// the control group's leader (`leader/src/upgrade.rs`). In earlier ones, only the group's voters
+/// must support it.
 pub const ALLOWED_BY_CONTROL: u32 = 4;
 
 impl Command {
-    /// The version of the state machine that brought this command: a program that does not know it cannot read the entry.
+    /// Returns the state machine version that introduced this command. Older programs cannot read
+    /// the entry.
     pub fn min_version(&self) -> u32 {
         match self {
             Command::SetVersion { version } => (*version).max(2),
@@ -52,7 +57,7 @@ impl Command {
 }
 
 impl MessageFacts {
-    /// The version of the state machine that knows all of these facts.
+    /// Returns the lowest state machine version that supports all fields in use.
     pub fn min_version(&self) -> u32 {
         let more =
             |item: &ItemFacts| item.owner.is_some() || item.hold.is_some() || !item.dsn.is_empty();
@@ -64,15 +69,15 @@ impl MessageFacts {
 }
 
 impl ShardState {
-    /// The version in force.
+    /// Returns the active state machine version.
     pub fn version_in_force(&self) -> u32 {
         self.version.max(1)
     }
 }
 
 impl ControlState {
-    /// Removes from a node's row what the version in force does not store. The leader calls it before it proposes the row, because
-    /// older programs would store a different one.
+    /// Removes from a node's row what the version in force does not store. The leader calls it
+    /// before it proposes the row, because older programs would store a different one.
     pub fn fit_to_version(&self, row: &mut NodeRow) {
         if self.version_in_force() < GATHERED_REPORTS && !planted(Mutation::MachineEarly) {
             row.machine = "".into();
@@ -82,7 +87,7 @@ impl ControlState {
 
 impl Shard<'_> {
     pub(crate) fn set_version(&mut self, version: u32) {
-        // A leader that did not know of a later one may still have proposed it.
+        // A leader that was unaware of a later version may still have proposed this one.
         if version > self.state.version_in_force() {
             self.state.version = version;
             self.emit(Effect::VersionSet { version });

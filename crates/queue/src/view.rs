@@ -1,5 +1,5 @@
-//! Read-only questions: how much there is, what is in the list, what one message is. Each reads a bounded number of
-//! rows, whatever the queue holds; where more is left, the answer says where to go on.
+//! Read-only queries on a shard: summary, item list and message details. Each reads a bounded
+//! number of rows and returns a cursor if more remain.
 
 use std::sync::Arc;
 
@@ -10,13 +10,13 @@ use crate::{
     RecipientResult, Rows, ShardState, Timestamp, Verdict,
 };
 
-/// Items that one `list` looks at, matching or not. The caller goes on from `next`.
+/// Maximum items that one `list` call scans, matching or not. The caller continues from `next`.
 pub const LIST_SCAN_ROWS_MAX: usize = 10_000;
 
-/// Items that one `list` returns.
+/// Maximum items that one `list` call returns.
 pub const LIST_ITEMS_MAX: usize = 1_000;
 
-/// Recipients that a listed item shows; `show` has all.
+/// Maximum recipients shown per listed item. `show` returns all.
 pub const LIST_RECIPIENTS_MAX: u32 = 10;
 
 /// Recipients that `show` returns of one message, over all its items.
@@ -25,13 +25,13 @@ pub const SHOW_RECIPIENTS_MAX: usize = 10_000;
 /// Destinations in one page of a summary.
 pub const SUMMARY_DESTINATIONS_MAX: usize = 1_000;
 
-/// A message's id begins with the time at which an edge drew it. Its clock may be ahead of cluster time, by less than this, ms.
+/// Maximum lead of a message ID's timestamp, taken from an edge's clock, over cluster time, in ms.
 const IDS_AHEAD_MS: u64 = 600_000;
 
 /// Rows of one read.
 const PAGE_ROWS: usize = 256;
 
-/// How much there is.
+/// A shard's totals and one page of per-destination counts.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Summary {
     /// Totals and cluster time.
@@ -42,7 +42,7 @@ pub struct Summary {
     pub next: Option<Destination>,
 }
 
-/// Counts, with at most `limit` destinations from `from` on.
+/// Returns the totals and at most `limit` destinations, starting at `from`.
 pub fn summary(rows: &mut impl Rows, from: Option<&Destination>, limit: usize) -> Summary {
     let limit = limit.clamp(1, SUMMARY_DESTINATIONS_MAX);
     let mut page = rows.destinations().range(from, limit + 1);
@@ -60,7 +60,7 @@ pub fn summary(rows: &mut impl Rows, from: Option<&Destination>, limit: usize) -
     }
 }
 
-/// The states of an item, without what belongs to them.
+/// An item's state, without its associated data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StateName {
     /// See [`ItemState::Waiting`].
@@ -74,7 +74,7 @@ pub enum StateName {
 }
 
 impl ItemState {
-    /// Which.
+    /// Returns the state without its associated data.
     pub fn name(&self) -> StateName {
         match self {
             ItemState::Waiting { .. } => StateName::Waiting,
@@ -90,9 +90,9 @@ impl ItemState {
 pub struct Filter {
     /// This message only.
     pub message: Option<Ulid>,
-    /// This return path, whole, in any case; `<>` is the null one.
+    /// Exact return path, case-insensitive. `<>` matches the null path.
     pub sender: Option<String>,
-    /// An open recipient, whole, in any case.
+    /// Exact address of an unfinished recipient, case-insensitive.
     pub recipient: Option<String>,
     /// This destination.
     pub destination: Option<Destination>,
@@ -100,26 +100,27 @@ pub struct Filter {
     pub tenant: Option<String>,
     /// This state.
     pub state: Option<StateName>,
-    /// Its message came at this time or before.
+    /// Only items whose message arrived at or before this time.
     pub arrived_until: Option<Timestamp>,
-    /// It expires at this time or before.
+    /// Only items that expire at or before this time.
     pub expires_until: Option<Timestamp>,
 }
 
 /// An item in a list.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ListedItem {
-    /// Which.
+    /// The item ID.
     pub id: ItemId,
-    /// Its row.
+    /// The item's row.
     pub item: Arc<Item>,
-    /// Its message's row.
+    /// The message's row.
     pub message: Arc<Message>,
-    /// Addresses of [`LIST_RECIPIENTS_MAX`] recipients that are open, the first ones; the one that was looked for stands before them.
+    /// Addresses of the first [`LIST_RECIPIENTS_MAX`] unfinished recipients. A recipient matched by
+    /// the filter comes first.
     pub recipients: Vec<Arc<str>>,
     /// See [`deferral`].
     pub deferral: Option<RecipientResult>,
-    /// The delivery node that has it, while it is Leased.
+    /// The delivery node that holds the lease, if any.
     pub node: Option<Arc<str>>,
 }
 
@@ -128,12 +129,12 @@ pub struct ListedItem {
 pub struct List {
     /// Matching items in order of their ids.
     pub items: Vec<ListedItem>,
-    /// The last item that was looked at, when there is more to look at: give it as `next_ulid`. A page can be empty and
-    /// still have a next one.
+    /// The cursor to pass as `next_ulid`, if more items remain to be scanned. An empty page can
+    /// still have one.
     pub next: Option<ItemId>,
 }
 
-/// Items that match, behind `after`.
+/// Lists the matching items that follow `after`.
 pub fn list(rows: &mut impl Rows, filter: &Filter, after: Option<ItemId>, limit: usize) -> List {
     let limit = limit.clamp(1, LIST_ITEMS_MAX);
     // A caller that asks for a short page is interactive, and needs a quick answer.
@@ -143,7 +144,7 @@ pub fn list(rows: &mut impl Rows, filter: &Filter, after: Option<ItemId>, limit:
     let mut list = List::default();
     let mut scanned = 0;
     loop {
-        // The page begins with the last row that was looked at, where that one still lives.
+        // The page starts with the last scanned row, if that row still exists.
         let from = last.or(first);
         let ids = page(rows, filter, from.as_ref());
         let whole = ids.len() == PAGE_ROWS;
@@ -169,7 +170,7 @@ pub fn list(rows: &mut impl Rows, filter: &Filter, after: Option<ItemId>, limit:
     }
 }
 
-/// Held items have a table of their own; they are few and looked for often.
+/// Reads one page of item IDs. Held items are few and often queried, so they have their own table.
 fn page(rows: &mut impl Rows, filter: &Filter, from: Option<&ItemId>) -> Vec<ItemId> {
     match filter.state {
         Some(StateName::Held) => rows
@@ -236,7 +237,7 @@ fn matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<ListedI
     })
 }
 
-/// The delivery node that has an item.
+/// Returns the delivery node that holds an item's lease.
 pub fn holder(rows: &mut impl Rows, item: &Item) -> Option<Arc<str>> {
     let ItemState::Leased { session, .. } = item.state else {
         return None;
@@ -244,7 +245,8 @@ pub fn holder(rows: &mut impl Rows, item: &Item) -> Option<Arc<str>> {
     Some(rows.sessions().get(&session)?.node.clone())
 }
 
-/// Local parts may have letters beyond ASCII, which have a case too.
+/// Compares case-insensitively, including non-ASCII letters in local parts. `None` matches
+/// everything.
 fn matches_ignore_case(wanted: &Option<String>, text: &str) -> bool {
     wanted.as_ref().is_none_or(|wanted| {
         wanted.eq_ignore_ascii_case(text)
@@ -270,8 +272,7 @@ fn recipients(
     page
 }
 
-/// The first recipients of an item who do not have the message yet, and may get it; of a settled one those of whom the sender will
-/// hear.
+/// Returns an item's first unfinished recipients or, for a settled item, those awaiting a DSN.
 fn open_recipients(
     rows: &mut impl Rows,
     id: ItemId,
@@ -291,7 +292,8 @@ fn open_recipients(
     open.take(limit).collect()
 }
 
-/// The last result of a recipient who waits still. An item's own reason may be that of one who was refused for good.
+/// Returns the last deferral of a recipient that is still waiting. The item's own reason may belong
+/// to a recipient that failed permanently.
 pub fn deferral<'a>(
     recipients: impl Iterator<Item = &'a Arc<Recipient>>,
     item: &Item,
@@ -301,25 +303,25 @@ pub fn deferral<'a>(
     deferred.max_by_key(|result| result.text == item.reason)
 }
 
-/// One message.
+/// The result of looking up one message.
 #[derive(Clone, PartialEq, Debug)]
 pub enum MessageDetails {
-    /// It lives.
+    /// The message is in the queue.
     Live {
-        /// Its row.
+        /// The message's row.
         message: Arc<Message>,
-        /// Its items that live.
+        /// The message's remaining items.
         items: Vec<(ItemId, Arc<Item>)>,
         /// Their recipients with the last results, at most [`SHOW_RECIPIENTS_MAX`].
         recipients: Vec<(RecipientId, Arc<Recipient>)>,
     },
-    /// It is finished and still remembered.
+    /// The message is finished, and its dedupe record still exists.
     Finished(Arc<Finished>),
     /// There is no such message, or no more.
     Unknown,
 }
 
-/// All that is known of a message.
+/// Returns everything known about a message.
 pub fn show(rows: &mut impl Rows, id: Ulid) -> MessageDetails {
     let Some(message) = rows.messages().get(&id) else {
         return rows
@@ -327,7 +329,7 @@ pub fn show(rows: &mut impl Rows, id: Ulid) -> MessageDetails {
             .get(&id)
             .map_or(MessageDetails::Unknown, MessageDetails::Finished);
     };
-    // Every item has a recipient, so the bound of the one bounds the other.
+    // Every item has a recipient, so the recipient limit also bounds the items.
     let first = ItemId {
         message: id,
         number: 0,

@@ -40,7 +40,7 @@ impl Arch {
         format!("{}-unknown-linux-gnu", self.cpu())
     }
 
-    /// The name of a setting of Cargo for this target, as an environment variable.
+    /// Returns the name of the environment variable for a Cargo setting of this target.
     pub fn cargo_variable(self, setting: &str) -> String {
         let target = self.target().to_uppercase().replace('-', "_");
         format!("CARGO_TARGET_{target}_{setting}")
@@ -65,7 +65,7 @@ impl fmt::Display for Arch {
     }
 }
 
-/// Names of architectures with commas between them.
+/// Joins architecture names with commas.
 pub fn list(architectures: &[Arch]) -> String {
     let names: Vec<String> = architectures.iter().map(Arch::to_string).collect();
     names.join(",")

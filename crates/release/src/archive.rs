@@ -9,7 +9,7 @@ use tar::{Builder, EntryType, Header};
 
 use crate::file::File;
 
-/// A tar archive of `files` and the directories above them.
+/// Returns a tar archive of `files` and their parent directories.
 pub fn tar(files: &[File]) -> io::Result<Vec<u8>> {
     let mut archive = Builder::new(Vec::new());
     let mut append = |path: &str, kind: EntryType, mode: u32, content: &[u8]| {
@@ -35,7 +35,7 @@ pub fn tar(files: &[File]) -> io::Result<Vec<u8>> {
     archive.into_inner()
 }
 
-/// The same, compressed.
+/// Returns a gzip-compressed tar archive of `files`.
 pub fn tar_gz(files: &[File]) -> io::Result<Vec<u8>> {
     gzip(&tar(files)?)
 }

@@ -1,4 +1,5 @@
-//! A bundle for the Operator Lifecycle Manager (format `registry+v1`), made from what Helm renders of the charts.
+//! A bundle for the Operator Lifecycle Manager (format `registry+v1`), made from what Helm renders
+//! of the charts.
 
 use std::fs;
 use std::path::PathBuf;
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 use crate::file::File;
 use crate::workspace::{VERSION, output, root};
 
-/// Stands for the namespace, which OLM chooses at installation.
+/// Placeholder for the namespace, which OLM chooses at installation.
 const NAMESPACE: &str = "olm-placeholder";
 /// Kinds that OLM installs from files of their own.
 const PLAIN_KINDS: [&str; 6] = [
@@ -83,7 +84,7 @@ pub fn write(settings: &Settings) -> Result<Vec<File>> {
     Ok(files)
 }
 
-/// The ClusterServiceVersion and the objects beside it.
+/// Returns the ClusterServiceVersion and the bundle's other objects.
 fn manifests(image: &str) -> Result<Vec<Value>> {
     let (repository, digest) = image.split_once('@').with_context(|| {
         format!("the image {image} has no digest: write REPOSITORY@sha256:DIGEST")
@@ -168,7 +169,8 @@ fn render(chart: &str, kubernetes: &str, values: &[&str]) -> Result<Vec<Value>> 
     Ok(objects)
 }
 
-/// Moves Deployments and the rights of ServiceAccounts into OLM's install strategy. Returns it with the remaining objects.
+/// Moves Deployments and ServiceAccount permissions into OLM's install strategy. Returns the
+/// strategy and the remaining objects.
 fn install_strategy(objects: Vec<Value>) -> Result<(Value, Vec<Value>)> {
     let (bindings, mut objects): (Vec<Value>, Vec<Value>) = objects
         .into_iter()
@@ -211,7 +213,7 @@ fn install_strategy(objects: Vec<Value>) -> Result<(Value, Vec<Value>)> {
         let metadata = &object["metadata"];
         match text(&object["kind"]) {
             "Deployment" => deployments.push(json!({"name": metadata["name"], "label": metadata["labels"], "spec": object["spec"]})),
-            // OLM creates those that the permissions name.
+            // OLM creates the ServiceAccounts named in the permissions.
             "ServiceAccount" => {}
             kind if PLAIN_KINDS.contains(&kind) => rest.push(object.clone()),
             kind => bail!("the chart has a {kind}: add it to PLAIN_KINDS if OLM installs that kind"),

@@ -1,4 +1,4 @@
-//! A file on its way into an image or a package.
+//! In-memory files destined for an image or a package.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -45,7 +45,7 @@ impl File {
         if self.executable { 0o755 } else { 0o644 }
     }
 
-    /// Writes it to its path below `directory`.
+    /// Writes the file to its path under `directory`.
     pub fn write_below(&self, directory: &Path) -> Result<()> {
         let path = directory.join(self.path.trim_start_matches('/'));
         fs::create_dir_all(path.with_file_name(""))
@@ -55,7 +55,7 @@ impl File {
     }
 }
 
-/// Copies of all files below `directory`, in the order of their paths, which begin with `prefix`.
+/// Reads all files under `directory`, sorted by path. The returned paths start with `prefix`.
 pub fn read_tree(prefix: &str, directory: &Path) -> Result<Vec<File>> {
     let mut files = Vec::new();
     let entries = fs::read_dir(directory);

@@ -26,12 +26,12 @@ pub struct Build {
     profile: String,
 }
 
-/// What was compiled for one architecture.
+/// The build output for one architecture.
 pub struct BuildOutput {
     pub arch: Arch,
-    /// In the order of [`programs::PROGRAMS`].
+    /// The binaries, in the order of [`programs::PROGRAMS`].
     pub programs: Vec<File>,
-    /// SPDX, as JSON.
+    /// The SBOM as SPDX JSON.
     pub sbom: String,
 }
 
@@ -47,7 +47,7 @@ impl Build {
     /// Compiles the programs, and writes their debug information below `symbols`.
     pub fn run(&self, symbols: &Path, created: &str) -> Result<Vec<BuildOutput>> {
         let architectures = self.architectures();
-        // A missing cross compiler should not show only after the first architecture is built.
+        // Detect a missing cross compiler before building the first architecture.
         for arch in &architectures {
             programs::check_toolchain(*arch)?;
         }
@@ -64,7 +64,7 @@ impl Build {
     }
 }
 
-/// The image of these builds.
+/// Assembles an image from the builds.
 pub fn assemble(name: String, builds: &[BuildOutput]) -> Image {
     let platform = |built: &BuildOutput| {
         let mut files = built.programs.clone();

@@ -9,14 +9,14 @@ use crate::arch::Arch;
 use crate::archive;
 use crate::file::{File, sha256};
 
-/// A user that no host has. Kubernetes' `runAsNonRoot` needs a number.
+/// A UID and GID unused on hosts. Kubernetes' `runAsNonRoot` requires a numeric user.
 const USER: &str = "65532:65532";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 
 /// An image. The first executable file of a platform is its entry point.
 pub struct Image {
-    /// With the tag, like `localhost/postroad:dev`.
+    /// The image name with its tag, like `localhost/postroad:dev`.
     pub name: String,
     pub platforms: Vec<(Arch, Vec<File>)>,
     pub labels: Value,

@@ -10,7 +10,7 @@ use crate::file::File;
 use crate::reproducible;
 use crate::workspace::{cargo, output, rustc};
 
-/// The programs in `/bin`, each with its package. The first is the entry point.
+/// The binaries in `/bin`, each with its Cargo package. The first is the entry point.
 pub const PROGRAMS: [(&str, &str); 2] =
     [("postroad", "postroad"), ("postroad-operator", "operator")];
 
@@ -44,7 +44,8 @@ pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<File>> {
     let for_tests = ["dev", "test"].contains(&profile);
     let mut build = cargo();
     build
-        // With fewer packages, dependencies would have other features than in tests and be rebuilt.
+        // Building fewer packages would resolve different features than the tests do and rebuild
+        // dependencies.
         .args(["build", "--locked", "--workspace"])
         .args(["--target", &target, "--profile", profile])
         .args(PROGRAMS.iter().flat_map(|(name, _)| ["--bin", *name]));
@@ -55,7 +56,7 @@ pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<File>> {
         );
     }
     if for_tests {
-        // The flags of tests/lib.sh: any other flag would compile everything again.
+        // Use the same flags as `tests/lib.sh`. Any difference would recompile everything.
         let flags = "-C target-feature=+crt-static";
         build.env(arch.cargo_variable("RUSTFLAGS"), flags);
     } else {

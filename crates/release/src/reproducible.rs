@@ -8,7 +8,8 @@ use serde_json::Value;
 
 use crate::workspace::{rustc, rustc_version};
 
-/// The environment of `cargo build`, from the output of `cargo metadata`. It overrides the caller's `RUSTFLAGS` and `CFLAGS`.
+/// The environment of `cargo build`, from the output of `cargo metadata`. It overrides the caller's
+/// `RUSTFLAGS` and `CFLAGS`.
 pub fn environment(metadata: &Value) -> anyhow::Result<Vec<(&'static str, String)>> {
     let mut rust = vec!["-Ctarget-feature=+crt-static".to_owned()];
     let mut c = Vec::new();
@@ -21,12 +22,14 @@ pub fn environment(metadata: &Value) -> anyhow::Result<Vec<(&'static str, String
         ("CARGO_INCREMENTAL", "0".to_owned()),
         ("CFLAGS", c.join(" ")),
         ("CC_SHELL_ESCAPED_FLAGS", "1".to_owned()),
-        // mimalloc embeds __DATE__ and __TIME__. The value is constant because cargo does not rebuild when it changes.
+        // mimalloc embeds __DATE__ and __TIME__. The value is constant because cargo does not
+        // rebuild when it changes.
         ("SOURCE_DATE_EPOCH", "0".to_owned()),
     ])
 }
 
-/// Directories of this machine and their names in the programs. Compilers take the last match, and a parent sorts before its children.
+/// Maps local directories to the paths embedded in the binaries. Compilers use the last match, and
+/// a parent sorts before its children.
 fn prefixes(metadata: &Value) -> anyhow::Result<BTreeMap<String, String>> {
     let mut prefixes = BTreeMap::new();
     for (field, to) in [
@@ -57,7 +60,7 @@ fn prefixes(metadata: &Value) -> anyhow::Result<BTreeMap<String, String>> {
     Ok(prefixes)
 }
 
-/// A path as one word of a shell.
+/// Escapes a path as one shell word.
 fn escaped(path: &str) -> String {
     let mut word = String::new();
     for character in path.chars() {

@@ -1,7 +1,8 @@
-//! The software bill of materials (SPDX 2.3): the crates that are linked into each program, Rust's standard library and glibc.
+//! The software bill of materials (SPDX 2.3): the crates that are linked into each program, Rust's
+//! standard library and glibc.
 //!
-//! The crates come from `cargo tree`, which resolves features as the build does. `Cargo.lock` and `cargo metadata` also list
-//! crates for tests, for build scripts and for features that are off.
+//! The crates come from `cargo tree`, which resolves features as the build does. `Cargo.lock` and
+//! `cargo metadata` also list crates for tests, for build scripts and for features that are off.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +50,8 @@ pub fn document(arch: Arch, programs: &[File], created: &str) -> anyhow::Result<
     };
     for (id, one) in &crates {
         let mut entry = package(&one.name, &one.version, &one.license);
-        // Crates of this workspace get no package URL: scanners would take them for their namesakes on crates.io.
+        // Workspace crates get no package URL, because scanners would confuse them with crates of
+        // the same name on crates.io.
         if let Some(checksum) = checksums.get(id) {
             let (name, version) = (&one.name, one.version.replace('+', "%2B"));
             entry["downloadLocation"] = json!(format!(
@@ -78,7 +80,8 @@ pub fn document(arch: Arch, programs: &[File], created: &str) -> anyhow::Result<
         }
         packages.push(entry);
     }
-    // SPDX wants a namespace that is unique to the document. A random one would not be reproducible.
+    // SPDX wants a namespace that is unique to the document. A random one would not be
+    // reproducible.
     let unique = sha256(json!([packages, created]).to_string().as_bytes());
     Ok(json!({
         "spdxVersion": "SPDX-2.3", "dataLicense": "CC0-1.0", "SPDXID": "SPDXRef-DOCUMENT",
@@ -122,7 +125,7 @@ fn parse(line: &str) -> Option<(usize, Crate)> {
     Some((depth.parse().ok()?, one))
 }
 
-/// The part of the workspace's graph that the programs reach.
+/// Returns the crates reachable from the released binaries.
 fn linked(mut all: BTreeMap<String, Crate>) -> anyhow::Result<BTreeMap<String, Crate>> {
     let mut open = PROGRAMS.map(|(_, name)| spdx_id(name, VERSION)).to_vec();
     for id in &open {

@@ -10,20 +10,20 @@ pub const DEFAULT_REPOSITORY: &str = "ghcr.io/postroad/postroad";
 /// Postroad's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// The top of the checkout.
+/// Returns the root of the checkout.
 pub fn root() -> &'static Path {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     package.ancestors().nth(2).unwrap_or(package)
 }
 
-/// Cargo, in the checkout.
+/// Returns a Cargo command that runs in the checkout.
 pub fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.current_dir(root());
     cargo
 }
 
-/// What the compiler prints for one argument.
+/// Runs rustc with one argument and returns its output.
 pub fn rustc(argument: &str) -> anyhow::Result<String> {
     let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
     output(Command::new(rustc).current_dir(root()).arg(argument))

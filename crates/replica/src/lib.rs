@@ -1,12 +1,15 @@
-//! One replica of a Raft group: its decisions without I/O, its rows, its snapshots, and how they look as bytes.
+//! One replica of a Raft group: its I/O-free logic, metadata rows, snapshots and their encodings.
 //!
-//! * [`node`]: a group as a machine without threads, clock or I/O; [`storage`]: what raft-rs reads of the log.
-//! * [`state`]: rows over fjall, flushed every two seconds; the log is their write-ahead log.
-//! * [`snapshot`]: a group for a replica whose log ends too early.
-//! * [`collect`]: copies what lives on out of segments that are mostly dead.
-//! * [`wire`]: commands, rows and Raft messages to and from their schemas.
+//! * [`node`]: a Raft group as a state machine without threads, clock or I/O; [`storage`]: the log
+//!   as raft-rs reads it.
+//! * [`state`]: rows stored in fjall and flushed every two seconds, with the Raft log as their
+//!   write-ahead log.
+//! * [`snapshot`]: state transfer to a replica that is too far behind.
+//! * [`collect`]: garbage collection of mostly dead segments.
+//! * [`wire`]: encoding of commands, rows and Raft messages.
 //!
-//! Only `node`, `membership`, `storage`, `wire::raft` and `wire::snapshot` name raft-rs types, and the transport that carries them.
+//! Only `node`, `membership`, `storage`, `wire::raft`, `wire::snapshot` and the transport use
+//! raft-rs types.
 
 pub mod collect;
 mod membership;

@@ -1,19 +1,19 @@
-//! The members of a Raft group, and when too many of them are full.
+//! Raft group membership, and the rule for when too many members have a full disk.
 
 use raft::eraftpb::ConfState;
 
-/// Who a group's members are, by Raft peer id.
+/// The members of a Raft group, by peer ID.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Membership {
-    /// Who votes.
+    /// Voting members.
     pub voters: Vec<u64>,
-    /// Who only listens.
+    /// Non-voting members.
     pub learners: Vec<u64>,
-    /// Not empty: the old voters of a joint configuration.
+    /// Voters of the old configuration. Non-empty only during joint consensus.
     pub voters_outgoing: Vec<u64>,
     /// Old voters that become learners when the joint configuration ends.
     pub learners_next: Vec<u64>,
-    /// Raft ends the joint configuration by itself. We never ask for it.
+    /// Whether Raft leaves the joint configuration automatically. Postroad never requests this.
     pub auto_leave: bool,
 }
 
@@ -39,7 +39,8 @@ impl From<&ConfState> for Membership {
     }
 }
 
-/// Whether `full` voters with a full disk leave no majority of the `voters` with room. Such a group accepts no new mail.
+/// Whether `full` voters with a full disk leave no majority of the `voters` with room. Such a group
+/// accepts no new mail.
 pub fn majority_full(voters: usize, full: usize) -> bool {
     full > 0 && voters.saturating_sub(full) <= voters / 2
 }

@@ -1,6 +1,7 @@
-//! What raft-rs reads of a group's log: an index in RAM of the window that is not truncated, and a cache of the
-//! entries themselves. Nothing here touches the disk: what is not cached is asked of the driver (see
-//! [`GroupLog::take_fetch_requests`]), or handed out without its octets where Raft needs only its place.
+//! The raft-rs view of a group's log: an in-memory index of the untruncated entries, plus an entry
+//! cache. It never touches the disk. Uncached entries are requested from the driver (see
+//! [`GroupLog::take_fetch_requests`]), or returned without their payload when Raft needs only their
+//! position.
 
 mod budget;
 mod cache;
@@ -21,17 +22,17 @@ use convert::{entry_type_of, kind_of};
 pub(crate) use convert::{hard_state_from_log, hard_state_to_log, to_log};
 use wal::{EntryKind, Location, RecoveredEntry, RecoveredGroup};
 
-/// A log that has a hole.
+/// Error for a log with non-contiguous indexes.
 #[derive(Debug, thiserror::Error)]
 #[error("entry {index} follows entry {last}: the log has a hole")]
 pub struct LogGapError {
-    /// The entry that does not fit.
+    /// Index of the entry after the gap.
     pub index: u64,
-    /// The last one before it.
+    /// Index of the entry before the gap.
     pub last: u64,
 }
 
-/// What is known of an entry without its octets.
+/// An entry's metadata, without its payload.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EntryMeta {
     pub(crate) term: u64,
@@ -43,7 +44,7 @@ pub(crate) struct EntryMeta {
 }
 
 impl EntryMeta {
-    /// Octets that the entry weighs in limits.
+    /// Returns the entry's size in bytes as counted against limits.
     pub(crate) fn bytes(&self) -> u64 {
         u64::from(self.context_len) + u64::from(self.data_len) + ENTRY_OVERHEAD as u64
     }
@@ -80,7 +81,8 @@ pub struct GroupLog {
     pending: VecDeque<Pending>,
     hard_state: RaftHardState,
     conf_state: ConfState,
-    /// Read back for lagging followers; dropped as soon as Raft had its chance to send them.
+    /// Entries read from disk for lagging followers. Dropped once Raft has had the chance to send
+    /// them.
     fetched: BTreeMap<u64, (Bytes, Bytes)>,
     wanted: RefCell<Vec<FetchRequest>>,
     offers: snapshot::Offers,
@@ -110,8 +112,8 @@ impl GroupLog {
         }
     }
 
-    /// The log as recovery found it. `payload` reads an entry back (context, data); it is asked for changes of
-    /// membership, which Raft may want before anything can be fetched.
+    /// Builds the log from recovered entries. `payload` reads an entry's (context, data). It is
+    /// called for membership changes, which Raft may need before fetching is possible.
     pub fn recovered<E: From<LogGapError>>(
         found: &RecoveredGroup,
         budget: Arc<CacheBudget>,
@@ -175,7 +177,7 @@ impl GroupLog {
         self.slot(index).map(|slot| slot.term)
     }
 
-    /// Where an entry lies; `None` while it is not durable, or out of the window.
+    /// Returns an entry's location, or `None` if it is not yet durable or not in the log.
     pub fn location(&self, index: u64) -> Option<Location> {
         self.slot(index)?.location
     }
@@ -232,8 +234,8 @@ impl GroupLog {
         self.evict();
     }
 
-    /// A location that comes late for an entry that was replaced meanwhile must not be kept, so writes in flight
-    /// forget the indexes that are replaced.
+    /// Removes the entries from `index` on. In-flight writes also drop those indexes, so that a
+    /// late location is not assigned to a replacement entry.
     fn remove_from(&mut self, index: u64) {
         self.slots.truncate((index - self.first()) as usize);
         for (_, (context, data)) in self.cached.split_off(&index) {
@@ -245,7 +247,7 @@ impl GroupLog {
         }
     }
 
-    /// Write `number`, and all before it, are durable.
+    /// Records entry locations once write `number` and all earlier ones are durable.
     pub(crate) fn set_locations(&mut self, number: u64, locations: &[(u64, Location)]) {
         while let Some(pending) = self.pending.front() {
             if pending.number > number {
@@ -266,7 +268,7 @@ impl GroupLog {
         self.evict();
     }
 
-    /// The collector moved an entry.
+    /// Updates an entry's location after garbage collection moved it.
     pub(crate) fn relocated(&mut self, index: u64, old: Location, new: Location) {
         let at = index.checked_sub(self.first()).map(|at| at as usize);
         if let Some(slot) = at.and_then(|at| self.slots.get_mut(at))
@@ -295,7 +297,7 @@ impl GroupLog {
         std::mem::take(self.wanted.get_mut())
     }
 
-    /// Puts an entry that was read back where [`Storage::entries`] finds it.
+    /// Makes an entry read from disk available to [`Storage::entries`].
     pub(crate) fn add_fetched(&mut self, index: u64, context: Bytes, data: Bytes) {
         self.fetched.insert(index, (context, data));
     }
@@ -304,7 +306,7 @@ impl GroupLog {
         !self.fetched.is_empty()
     }
 
-    /// Raft had its chance with what was lent.
+    /// Drops the entries that were read from disk.
     pub(crate) fn clear_fetched(&mut self) {
         self.fetched.clear();
     }
@@ -342,7 +344,7 @@ impl GroupLog {
         entries
     }
 
-    /// Entries whose octets are left out unless `payload` gives them.
+    /// Returns entries without payloads, except where `payload` returns `true`.
     fn entry_outlines(
         &self,
         low: u64,
@@ -399,8 +401,8 @@ impl Storage for GroupLog {
         let max = max_size.into();
         if !context.can_async() {
             return Ok(match max {
-                // Raft looks for changes of membership, in all entries: a prefix would hide one, and the octets of a
-                // long backlog would fill the memory of whoever campaigns.
+                // Raft is scanning for membership changes. Returning only a prefix could hide one,
+                // and loading the payloads of a long backlog would exhaust a candidate's memory.
                 None => self.entry_outlines(low, high, u64::MAX, |_, slot| {
                     slot.kind != EntryKind::Normal
                 }),

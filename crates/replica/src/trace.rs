@@ -1,5 +1,5 @@
-//! raft-rs logs with slog; this brings its lines to tracing. Info and above only: at Debug raft-rs formats whole
-//! messages, and people's mail does not belong in a log.
+//! Forwards raft-rs `slog` output to `tracing`. Only info level and above is forwarded, because
+//! debug output contains whole messages, including mail.
 
 use std::fmt::{self, Write};
 

@@ -1,4 +1,4 @@
-//! Accounts, as edge nodes ask about them: who logs in, and which addresses are whose.
+//! Submission accounts as edge nodes use them: login lookup and sender permissions.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -13,37 +13,38 @@ use crate::addresses::AddressPattern;
 use crate::catalog::Catalog;
 use crate::wildcard::Declarations;
 
-/// Who logs in to send mail.
+/// An account that logs in to submit mail.
 #[derive(Clone)]
 pub struct Account {
     /// For logs and traces: `account ann@shop of team-a`.
     pub name: Arc<str>,
-    /// What it logs in with, as it was declared.
+    /// The login name, as declared.
     pub username: Arc<str>,
-    /// Tenant that answers for its mail.
+    /// The tenant responsible for the account's mail.
     pub tenant: Arc<str>,
     /// Class of its mail.
     pub class: Arc<str>,
-    /// What is kept of its passwords: two while one is changed, none while nobody set one.
+    /// Password verifiers: two during rotation, none if no password is set.
     pub verifiers: Vec<Verifier>,
-    /// The ServiceAccount of its tenant whose tokens log in to it.
+    /// The tenant's ServiceAccount whose tokens authenticate as this account.
     pub service_account: Option<Arc<str>>,
-    /// Networks that it logs in from; empty: any.
+    /// Networks allowed to log in. Empty allows all.
     pub networks: Vec<IpNet>,
-    /// Messages that it may send in an hour, at all edge nodes together; `None`: any number.
+    /// Messages per hour across all edge nodes, or `None` for no limit.
     pub messages_per_hour: Option<u32>,
-    /// The same for recipients.
+    /// Recipients per hour across all edge nodes, or `None` for no limit.
     pub recipients_per_hour: Option<u32>,
-    /// It may not log in.
+    /// The account may not log in.
     pub suspended: bool,
     pub(crate) senders: Arc<[AddressPattern]>,
-    /// Whose each domain is.
+    /// Domain declarations, for checking which tenant owns a domain.
     pub(crate) declared: Arc<Declarations>,
 }
 
 impl Account {
-    /// The account as a session remembers it: with the one password that the client showed, or with none after a token. The session ends when
-    /// that credential is withdrawn, even if the account keeps another.
+    /// The account as a session remembers it: with the one password that the client showed, or with
+    /// none after a token. The session ends when that credential is withdrawn, even if the account
+    /// keeps another.
     pub fn logged_in_with(&self, password: Option<Verifier>) -> Arc<Account> {
         Arc::new(Account {
             verifiers: password.into_iter().collect(),
@@ -51,7 +52,8 @@ impl Account {
         })
     }
 
-    /// The address is the account's: it covers it, and the domain is declared for outbound mail by the same tenant.
+    /// Returns true if the account's senders cover `address` and its tenant declares that domain
+    /// for outbound mail.
     pub fn may_send_as(&self, address: &Mailbox) -> bool {
         let destination = address.destination();
         let domain = destination.as_str();
@@ -63,7 +65,8 @@ impl Account {
         owner == Some(&self.tenant) && senders.any(|sender| sender.covers(address))
     }
 
-    /// It may log in from there; `None`: nobody knows the client's address.
+    /// Returns true if the account may log in from `client`, which is `None` if the address is
+    /// unknown.
     pub fn may_log_in_from(&self, client: Option<IpAddr>) -> bool {
         let is_inside = |client: IpAddr| {
             let client = client.to_canonical();
@@ -74,7 +77,7 @@ impl Account {
         self.networks.is_empty() || client.is_some_and(is_inside)
     }
 
-    /// What it may send from, as it was declared.
+    /// Returns the declared sender patterns.
     pub fn senders(&self) -> impl Iterator<Item = &AddressPattern> {
         self.senders.iter()
     }
@@ -86,7 +89,7 @@ impl fmt::Debug for Account {
     }
 }
 
-/// Accounts by what they log in with.
+/// Accounts indexed by username and by ServiceAccount.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Accounts {
     by_username: HashMap<String, Arc<Account>>,
@@ -95,7 +98,7 @@ pub(crate) struct Accounts {
 }
 
 impl Accounts {
-    /// Of two of one name the first counts.
+    /// Adds an account. On a name conflict, the first account wins.
     pub fn add(&mut self, account: Account) {
         let account = Arc::new(account);
         if let Some(name) = &account.service_account {
@@ -108,7 +111,7 @@ impl Accounts {
     }
 }
 
-/// A name to log in with as it is compared: clients write it in any letter case.
+/// Lowercases a username for case-insensitive comparison.
 pub(crate) fn normalize_username(username: &str) -> String {
     username.to_lowercase()
 }
@@ -129,7 +132,7 @@ impl Catalog {
         self.accounts.by_service_account.get(&name)
     }
 
-    /// Somebody may log in.
+    /// Returns true if at least one account exists.
     pub fn has_accounts(&self) -> bool {
         !self.accounts.by_username.is_empty()
     }

@@ -1,4 +1,4 @@
-//! Which accounts count: whose domains they send from, and who has a name to log in with.
+//! Validates accounts' sender domains and resolves conflicts over usernames and ServiceAccounts.
 
 use std::collections::HashMap;
 
@@ -7,12 +7,12 @@ use crate::addresses::AddressPattern;
 use crate::kind::{RelayDomainSpec, SubmissionAccountSpec};
 use crate::wildcard::{Declarations, DomainDeclaration, parse_declared};
 
-/// Whose the domains are that mail is sent from.
+/// Maps sender domains to the namespaces that own them.
 #[derive(Clone, Debug, Default)]
 pub struct SenderDomains(Declarations);
 
 impl SenderDomains {
-    /// Of RelayDomains that count, each with its namespace.
+    /// Builds the map from the accepted RelayDomains and their namespaces.
     pub fn new<'a>(
         domains: impl IntoIterator<Item = (&'a str, &'a RelayDomainSpec)>,
     ) -> SenderDomains {
@@ -30,14 +30,15 @@ impl SenderDomains {
         SenderDomains(all)
     }
 
-    /// Mail from the domain is the namespace's. A wildcard is asked for as it is written.
+    /// Returns true if `namespace` owns outbound mail for `domain`. A wildcard is looked up as
+    /// written.
     fn is_owned_by(&self, namespace: &str, domain: &str) -> bool {
         let declared = self.0.sender(domain);
         declared.is_some_and(|declared| *declared.tenant == *namespace)
     }
 
-    /// The senders of an account whose domains are not its namespace's. Nodes hold each address against the domains too, so one such
-    /// sender does not keep the account from sending as the others.
+    /// Returns a rejection for each sender whose domain the namespace does not own. Nodes also
+    /// check each address, so the account can still use its other senders.
     pub fn foreign_senders(
         &self,
         namespace: &str,
@@ -45,7 +46,7 @@ impl SenderDomains {
     ) -> Vec<AccountRefusal> {
         let numbered = spec.senders.iter().enumerate();
         let foreign = numbered.filter_map(|(position, text)| {
-            // What is no sender at all is refused where it is compiled.
+            // Invalid senders are reported during compilation.
             let sender = AddressPattern::parse(text).ok()?;
             let domain = sender.domain();
             (!self.is_owned_by(namespace, domain)).then(|| AccountRefusal::SenderNotAllowed {
@@ -69,41 +70,42 @@ pub struct AccountClaim<'a> {
     pub created: i64,
     /// Name that it logs in with ([`crate::encode::account_username`]).
     pub username: &'a str,
-    /// The name with which its status says that it is accepted. It keeps that name against older accounts.
+    /// The username that the account's status shows as accepted. The account keeps it even against
+    /// older accounts.
     pub accepted_as: Option<&'a str>,
-    /// What it says.
+    /// The account's spec.
     pub spec: &'a SubmissionAccountSpec,
 }
 
-/// Why an account does not count, or not as it is written.
+/// Why an account is rejected, wholly or in part.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AccountRefusal {
-    /// Another account has its name.
+    /// Another account has the same username.
     UsernameConflict {
-        /// The name.
+        /// The conflicting username.
         username: String,
-        /// `namespace/name` of the one that counts.
+        /// `namespace/name` of the account that holds the username.
         holder: String,
     },
-    /// Another account has its ServiceAccount.
+    /// Another account uses the same ServiceAccount.
     ServiceAccountConflict {
         /// The ServiceAccount.
         service_account: String,
-        /// `namespace/name` of the one that counts.
+        /// `namespace/name` of the account that holds the ServiceAccount.
         holder: String,
     },
-    /// What stands behind the `@` of its name is somebody else's.
+    /// The part of the username after `@` is neither the namespace nor one of its domains.
     UsernameNotAllowed {
-        /// The name.
+        /// The rejected username.
         username: String,
-        /// Whose the account is.
+        /// The account's namespace.
         namespace: String,
     },
-    /// It may not send from a domain.
+    /// The account may not send from a domain.
     SenderNotAllowed {
         /// The domain.
         domain: String,
-        /// Whose the account is.
+        /// The account's namespace.
         namespace: String,
         /// Position in `spec.senders`.
         position: usize,
@@ -111,12 +113,13 @@ pub enum AccountRefusal {
 }
 
 impl AccountRefusal {
-    /// Nodes do not get the account. Else they do, and what was refused is of no effect there.
+    /// Returns true if the account must not be published to nodes. Otherwise it is published and
+    /// the rejected part has no effect.
     pub fn blocks_publishing(&self) -> bool {
         !matches!(self, AccountRefusal::SenderNotAllowed { .. })
     }
 
-    /// The field that it is about.
+    /// Returns the path of the offending field.
     pub fn field(&self) -> String {
         match self {
             AccountRefusal::UsernameConflict { .. } | AccountRefusal::UsernameNotAllowed { .. } => {
@@ -161,13 +164,13 @@ impl std::fmt::Display for AccountRefusal {
     }
 }
 
-/// Judges all accounts of one cluster; the answers are in their order, each empty where nothing is wrong. Whatever order they come in,
-/// the same accounts count.
+/// Validates all accounts of a cluster and returns each one's rejections, in input order. The
+/// outcome does not depend on that order.
 pub fn validate_accounts(
     domains: &SenderDomains,
     claims: &[AccountClaim<'_>],
 ) -> Vec<Vec<AccountRefusal>> {
-    // Who writes somebody else's name first must not keep it from him.
+    // Prevent squatting on usernames in another tenant's namespace or domain.
     let is_own = |claim: &AccountClaim<'_>| match claim.username.rsplit_once('@') {
         None => true,
         Some((_, suffix)) => {

@@ -1,12 +1,12 @@
-//! Which addresses are public, private, or never to be called.
+//! Classifies IP addresses as public, private or forbidden.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-/// Where clouds tell a machine who it is, and with what it logs in, at addresses that are not link-local: Azure, Alibaba Cloud, Oracle's
-/// older cloud, AWS and Google.
+/// Cloud metadata services that are not link-local: Azure, Alibaba Cloud, Oracle's older cloud, AWS
+/// and Google.
 const METADATA: [IpAddr; 5] = [
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
@@ -15,14 +15,14 @@ const METADATA: [IpAddr; 5] = [
     IpAddr::V6(Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254)),
 ];
 
-/// What an address is, as far as it matters here.
+/// The class of an IP address for outbound connection checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AddressScope {
-    /// Anybody's.
+    /// A public Internet address.
     Public,
-    /// Of this machine or of the networks around it.
+    /// A loopback or private network address.
     Private,
-    /// Link-local, of a cloud's metadata, or no host's.
+    /// A link-local, cloud metadata, multicast or reserved address.
     Never,
 }
 
@@ -41,11 +41,11 @@ pub fn address_scope(ip: IpAddr) -> AddressScope {
 
 fn scope_v4(ip: Ipv4Addr) -> AddressScope {
     match ip.octets() {
-        // "This network", and what is reserved or no single host's (RFC 6890).
+        // "This network", multicast and reserved ranges (RFC 6890).
         [0, ..] | [224..=255, ..] => AddressScope::Never,
         _ if ip.is_link_local() => AddressScope::Never,
         _ if ip.is_loopback() || ip.is_private() => AddressScope::Private,
-        // Between a provider and its customers, for protocols, and for benchmarks (RFC 6890).
+        // Carrier-grade NAT, IETF protocol assignments and benchmarking (RFC 6890).
         [100, 64..=127, ..] | [192, 0, 0, _] | [198, 18 | 19, ..] => AddressScope::Private,
         _ => AddressScope::Public,
     }
@@ -57,30 +57,30 @@ fn scope_v6(ip: Ipv6Addr) -> AddressScope {
             AddressScope::Never
         }
         _ if ip.is_loopback() || ip.is_unique_local() => AddressScope::Private,
-        // Site-local, which unique local ones replaced, and a network's own translation to IPv4.
+        // Deprecated site-local addresses and local-use NAT64.
         [0xfec0..=0xfeff, ..] | [0x64, 0xff9b, 1, ..] => AddressScope::Private,
         _ => AddressScope::Public,
     }
 }
 
-/// The IPv4 address that an IPv6 address leads to: by NAT64, by 6to4, or in the old compatible form.
+/// Returns the IPv4 address embedded in a NAT64, 6to4 or IPv4-compatible address.
 fn embedded_ipv4(ip: Ipv6Addr) -> Option<Ipv4Addr> {
     let of = |high: u16, low: u16| Ipv4Addr::from(u32::from(high) << 16 | u32::from(low));
     match ip.segments() {
         [0x64, 0xff9b, 0, 0, 0, 0, high, low] => Some(of(high, low)),
         [0x2002, high, low, ..] => Some(of(high, low)),
-        // `::` and `::1` are themselves.
+        // `::` and `::1` do not embed an IPv4 address.
         [0, 0, 0, 0, 0, 0, high @ 1..=0xffff, low] => Some(of(high, low)),
         _ => None,
     }
 }
 
-/// Why mail servers at an address are not connected to.
+/// Why connecting to a mail server's address is not allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForbiddenAddress {
     /// See [`AddressScope::Never`].
     Never(IpAddr),
-    /// It is private, and the RelayCluster restricts those.
+    /// The address is private, and the RelayCluster does not allow its network.
     Private(IpAddr),
 }
 
@@ -101,10 +101,11 @@ impl fmt::Display for ForbiddenAddress {
 
 impl std::error::Error for ForbiddenAddress {}
 
-/// The address guard for SMTP. `private`: the private networks that are allowed; `None`: all.
+/// Checks whether an SMTP connection to `ip` is allowed. `private` lists the allowed private
+/// networks; `None` allows all.
 ///
 /// # Errors
-/// The address must not be connected to.
+/// Fails if the address is forbidden.
 pub fn check_next_hop(ip: IpAddr, private: Option<&[IpNet]>) -> Result<(), ForbiddenAddress> {
     let ip = match ip.to_canonical() {
         // Linux connects to loopback for these.

@@ -1,4 +1,4 @@
-//! Addresses as people name them: one, all of a domain, or all below one.
+//! Address patterns: a single address, a domain or a wildcard domain.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,27 +7,27 @@ use mail::{Host, Mailbox};
 
 use crate::wildcard::{covers, parse_declared};
 
-/// Whose addresses are meant.
+/// A pattern that matches email addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AddressPattern {
     /// `shop.example`, `*.shop.example` or `*`, as lower-case A-labels.
     Domain(Arc<str>),
     /// One address, with its domain as lower-case A-labels.
     Address {
-        /// What stands before the `@`, in small letters.
+        /// The local part, in lowercase.
         local: Arc<str>,
-        /// What stands behind it.
+        /// The domain.
         domain: Arc<str>,
     },
 }
 
 impl AddressPattern {
-    /// As a person writes it: `shop.example`, `*.shop.example` or `ann@shop.example`.
+    /// Parses `shop.example`, `*.shop.example` or `ann@shop.example`.
     ///
     /// # Errors
-    /// What to write instead.
+    /// Returns a message that describes the expected format.
     pub fn parse(text: &str) -> Result<AddressPattern, String> {
-        // `@shop.example` and `*@shop.example` are what other programs call a domain.
+        // Other programs write a domain as `@shop.example` or `*@shop.example`.
         let local = text.strip_prefix('*').unwrap_or(text);
         let bare = local.strip_prefix('@').unwrap_or(text);
         if !bare.contains('@') {
@@ -44,14 +44,14 @@ impl AddressPattern {
         })
     }
 
-    /// The domain that must be declared for it.
+    /// Returns the domain that must be declared for this pattern.
     pub fn domain(&self) -> &str {
         match self {
             AddressPattern::Domain(domain) | AddressPattern::Address { domain, .. } => domain,
         }
     }
 
-    /// The address is one of them.
+    /// Returns true if the pattern matches `address`.
     pub fn covers(&self, address: &Mailbox) -> bool {
         let destination = address.destination();
         let domain = destination.as_str();
@@ -62,7 +62,7 @@ impl AddressPattern {
                 domain: own_domain,
             } => {
                 let sent = address.local().to_lowercase();
-                // Mail to `ann+orders` comes to `ann`, as for declared recipients.
+                // `ann+orders` matches `ann`, as for declared recipients.
                 let base = sent.split_once('+').map(|(base, _)| base);
                 **own_domain == *domain && (**local == *sent || base == Some(&**local))
             }

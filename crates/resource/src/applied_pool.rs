@@ -1,4 +1,5 @@
-//! EdgePools and DeliveryPools that `postroad apply` writes. They hold for every node that has no pool of its own.
+//! EdgePools and DeliveryPools written by `postroad apply`. They apply to every node that has no
+//! pool of its own.
 
 use std::sync::Arc;
 
@@ -14,7 +15,8 @@ use crate::hostname::parse_hostname;
 use crate::kind::{DeliveryPoolSpec, EdgePoolSpec};
 use crate::route::SmartHost;
 
-/// A pool's spec as a document. It names Secrets and holds none, so administrators may read it back.
+/// Encodes a pool's spec as a document. It only references Secrets, so administrators may read it
+/// back.
 pub(crate) fn document(kind: DocumentKind, of: ResourceId<'_>, spec: &impl Serialize) -> Document {
     Document {
         key: DocumentKey::new(kind, of.namespace, of.name),
@@ -24,7 +26,7 @@ pub(crate) fn document(kind: DocumentKind, of: ResourceId<'_>, spec: &impl Seria
     }
 }
 
-/// A pool as a node has read it, with the host name of its nodes.
+/// A decoded pool, with the hostname of its nodes.
 #[derive(Clone, Debug)]
 pub(crate) enum AppliedPool {
     Edge(Box<EdgeSettings>, Option<Arc<str>>),
@@ -32,8 +34,10 @@ pub(crate) enum AppliedPool {
 }
 
 impl AppliedPool {
+    /// Decodes a pool document.
+    ///
     /// # Errors
-    /// Why the document cannot be used.
+    /// Returns the reason the document is unusable.
     pub fn read(key: &DocumentKey, body: &[u8]) -> Result<AppliedPool, String> {
         let text = |faults: Vec<FieldError>| {
             let texts: Vec<String> = faults.iter().map(ToString::to_string).collect();
@@ -53,7 +57,7 @@ impl AppliedPool {
         ))
     }
 
-    /// Takes effect unless the catalog has a pool of this kind.
+    /// Applies the pool to `catalog`, unless it already has a pool of this kind.
     pub fn apply_to(&self, catalog: &mut Catalog) {
         match self.clone() {
             AppliedPool::Edge(settings, name) if catalog.edge.is_none() => {

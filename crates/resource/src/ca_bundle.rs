@@ -18,13 +18,13 @@ pub type CaBundle = Arc<[Vec<u8>]>;
 /// The key of the Secret, or the file, that holds a bundle.
 pub const CA_FILE: &str = "ca.crt";
 
-/// Why a Secret gives no bundle. The text follows the Secret's name.
+/// Why a Secret does not yield a CA bundle. The message is worded to follow the Secret's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CaBundleError {
-    /// It lacks the key.
+    /// The Secret has no `ca.crt`.
     #[error("has no `ca.crt`; put the CA's or the server's certificate there, in PEM")]
     Missing,
-    /// The key holds something else.
+    /// `ca.crt` does not hold valid certificates.
     #[error("has a `ca.crt` that {0}")]
     Content(keys::KeyError),
     /// The queue would refuse the document, and with it the changes of all other tenants.

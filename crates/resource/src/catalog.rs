@@ -1,4 +1,4 @@
-//! The questions that nodes ask of what was declared.
+//! The compiled configuration that nodes query.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -25,63 +25,64 @@ use crate::tenancy::RemovedDeclarations;
 use crate::token_issuer::TokenIssuer;
 use crate::wildcard::Declarations;
 
-/// What it means that a domain's mail is accepted.
+/// Settings of a domain that accepts inbound mail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inbound {
-    /// Tenant that answers for the mail.
+    /// The tenant responsible for the mail.
     pub tenant: Arc<str>,
     /// Class of the mail.
     pub class: Arc<str>,
-    /// Where it goes; empty: by MX.
+    /// Servers to deliver to. Empty means MX lookup.
     pub targets: Arc<[Target]>,
-    /// Which of its addresses exist.
+    /// Which of the domain's addresses exist.
     pub recipients: Recipients,
-    /// Whether the mail of others is verified, and may be refused for it.
+    /// Whether external mail is verified, and whether failures are rejected.
     pub verification: Verification,
 }
 
-/// Who may send, and as whom.
+/// The identity under which a permitted network sends mail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Principal {
-    /// Tenant that answers for the mail.
+    /// The tenant responsible for the mail.
     pub tenant: Arc<str>,
     /// Class of the mail.
     pub class: Arc<str>,
     /// For logs and traces: `network 10.0.0.0/8 of example.org`.
     pub name: Arc<str>,
-    /// The `domain` of the RelayDomain that lets it send: its networks share their limits.
+    /// The `domain` of the RelayDomain that permits the network. All its networks share one set of
+    /// limits.
     pub domain: Arc<str>,
-    /// Messages that they may send in an hour, at all edge nodes together; `None`: any number.
+    /// Messages per hour across all edge nodes, or `None` for no limit.
     pub messages_per_hour: Option<u32>,
-    /// The same for recipients.
+    /// Recipients per hour across all edge nodes, or `None` for no limit.
     pub recipients_per_hour: Option<u32>,
 }
 
 /// How the mail of one domain is signed (RFC 6376).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DkimSettings {
-    /// Tenant that answers for the mail.
+    /// The tenant responsible for the mail.
     pub tenant: Arc<str>,
-    /// The domain, which is what `d=` says; `*.shop.example` signs for all below with `d=shop.example`.
+    /// The signing domain (`d=`). `*.shop.example` signs for all subdomains with `d=shop.example`.
     pub domain: Arc<str>,
-    /// Keys of its own: selector, and name of the Secret that holds the private key.
+    /// Imported keys: the selector and the name of the Secret with the private key.
     pub keys: Vec<(Arc<str>, Arc<str>)>,
-    /// Mail waits while no key can sign; else it goes unsigned.
+    /// If no key can sign, defer mail instead of sending it unsigned.
     pub defer_without_key: bool,
     /// Header fields to sign in addition to the usual ones, as they were written.
     pub sign_headers: Arc<[Arc<str>]>,
 }
 
-/// When deferred mail is tried again.
+/// The retry schedule for deferred mail.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RetrySchedule {
     /// Wait after the first deferral.
     pub first: Duration,
     /// The longest wait.
     pub max: Duration,
-    /// Age at which mail is returned.
+    /// Age at which mail is bounced.
     pub give_up_after: Duration,
-    /// Age at which the sender is told of the delay; `None`: never.
+    /// Age at which a delay notification is sent, or `None` for never.
     pub delay_notice_after: Option<Duration>,
 }
 
@@ -111,48 +112,49 @@ pub(crate) struct AllowedSender {
     pub principal: Principal,
 }
 
-/// What was declared, compiled to the questions that nodes ask. The default is a relay that relays nothing.
+/// The declared configuration, compiled for lookups by nodes. The default relays nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    /// Why what is declared since is not in use.
+    /// Why a newer configuration could not be applied, if any.
     pub(crate) outdated: Option<Arc<str>>,
-    /// Which declaration holds for a domain; the maps below are by what was declared.
+    /// Resolves a domain to its declaration. The maps below are keyed by declared name.
     pub(crate) declared: Arc<Declarations>,
     pub(crate) removed: RemovedDeclarations,
     /// The private networks in which next hops may be; `None`: all.
     pub(crate) next_hop_networks: Option<Vec<IpNet>>,
-    /// `None`: the default.
+    /// Maximum lifetime of a login token. `None` uses the default.
     pub(crate) token_lifetime_max: Option<Duration>,
-    /// Who logs in.
+    /// Submission accounts.
     pub(crate) accounts: Accounts,
     pub(crate) token_issuer: Option<TokenIssuer>,
     pub(crate) inbound: HashMap<Arc<str>, Inbound>,
-    /// Domains that are declared no more: nothing is accepted for them.
+    /// Routes of removed domains. No new mail is accepted for them.
     pub(crate) retired: HashMap<Arc<str>, RetiredRoute>,
-    /// Most specific network first, then by tenant and domain: the order in which a null sender finds its principal.
+    /// Most specific network first, then by tenant and domain: the order in which a null sender
+    /// finds its principal.
     pub(crate) allowed_senders: Vec<AllowedSender>,
-    /// Where in `grants` a domain's networks are.
+    /// Indices into `allowed_senders`, by declared domain.
     pub(crate) senders: HashMap<Arc<str>, Vec<usize>>,
     /// The pool's smart hosts, in order.
     pub(crate) smart_hosts: Arc<[SmartHost]>,
-    /// Those of the mail from a domain, by what was declared.
+    /// Smart hosts by declared sender domain.
     pub(crate) smart_hosts_by_domain: HashMap<Arc<str>, Arc<[SmartHost]>>,
-    /// Those of domains that are declared no more, for mail that waits.
+    /// Smart hosts of removed domains, for mail still in the queue.
     pub(crate) former_senders: Vec<RetiredSender>,
     /// Token endpoints may be at private addresses.
     pub(crate) private_token_endpoints: bool,
-    /// Who may get mail.
+    /// Restrictions on which recipients may receive mail.
     pub(crate) reachable: RecipientRestrictions,
     pub(crate) resolvers: Vec<SocketAddr>,
     pub(crate) retry: RetrySchedule,
     pub(crate) log_addresses: AddressDetail,
     pub(crate) dkim: Vec<DkimSettings>,
     pub(crate) edge: Option<EdgeSettings>,
-    /// What the relay is called.
+    /// The relay's hostname.
     pub(crate) hostname: Option<Arc<str>>,
-    /// What its nodes at the edge are called, where their pool says so.
+    /// The edge nodes' hostname, if their pool sets one.
     pub(crate) edge_hostname: Option<Arc<str>>,
-    /// What its delivery nodes are called, where their pool says so.
+    /// The delivery nodes' hostname, if their pool sets one.
     pub(crate) delivery_hostname: Option<Arc<str>>,
     pub(crate) delivery: Option<DeliverySettings>,
     pub(crate) pacing: Arc<Pacing>,
@@ -169,7 +171,8 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// The same, with a note that what is declared since cannot be used, and why; `None`: this is what is declared.
+    /// Returns a copy that records why a newer configuration could not be applied. `None` marks it
+    /// as current.
     #[must_use]
     pub fn with_outdated(&self, reason: Option<&str>) -> Catalog {
         Catalog {
@@ -178,19 +181,20 @@ impl Catalog {
         }
     }
 
-    /// Why what is declared since is not in use.
+    /// Returns why a newer configuration could not be applied, if any.
     pub fn outdated(&self) -> Option<&str> {
         self.outdated.as_deref()
     }
 
-    /// Mail to `domain` (lower-case A-label) is accepted on these terms; `None`: it is not ours.
+    /// Returns the inbound settings for `domain` (lowercase A-labels), or `None` if it is not an
+    /// inbound domain.
     pub fn inbound(&self, domain: &str) -> Option<&Inbound> {
         self.inbound.get(self.declared.inbound(domain)?)
     }
 
-    /// The principal of a client at `address` that sends from `domain`. `None` as domain is the null sender: it takes
-    /// the most specific network that the client is in. Whoever asks knows that the address is the client's own
-    /// ([`EdgeSettings::client_address`]).
+    /// Returns the principal of a client at `address` that sends from `domain`. For the null sender
+    /// (`None`), uses the most specific matching network. The caller must ensure that the address
+    /// is the client's own ([`EdgeSettings::client_address`]).
     pub fn outbound_for(&self, address: IpAddr, domain: Option<&str>) -> Option<&Principal> {
         let address = address.to_canonical();
         let found = match domain {
@@ -211,12 +215,12 @@ impl Catalog {
         found.map(|allowed| &allowed.principal)
     }
 
-    /// The client is in a network that may send from some domain.
+    /// Returns true if `address` is in a network that may send from some domain.
     pub fn has_principal(&self, address: IpAddr) -> bool {
         self.outbound_for(address, None).is_some()
     }
 
-    /// The client is in a network that may send from some domain of this tenant.
+    /// Returns true if `address` is in a network that may send from one of this tenant's domains.
     pub fn permits(&self, tenant: &str, address: IpAddr) -> bool {
         let address = address.to_canonical();
         let mut all = self.allowed_senders.iter();
@@ -225,10 +229,10 @@ impl Catalog {
         })
     }
 
-    /// Whether mail servers at an address that a tenant chose may be connected to.
+    /// Checks whether a connection to a tenant-chosen mail server address is allowed.
     ///
     /// # Errors
-    /// They may not.
+    /// Fails if the address is forbidden.
     pub fn check_next_hop(&self, ip: IpAddr) -> Result<(), ForbiddenAddress> {
         check_next_hop(ip, self.next_hop_networks.as_deref())
     }
@@ -270,7 +274,7 @@ impl Catalog {
         }
     }
 
-    /// Keeps signing for a domain that is declared no more, unless somebody says for the same tenant how it is signed.
+    /// Keeps signing for a removed domain, unless the same tenant has DKIM settings for it.
     pub(crate) fn keep_signing(&mut self, former: DkimSettings) {
         let mut all = self.dkim.iter();
         if !all.any(|one| (&one.tenant, &one.domain) == (&former.tenant, &former.domain)) {
@@ -278,8 +282,9 @@ impl Catalog {
         }
     }
 
-    /// What is declared in a directory after something else was, at `now_ms` since 1970: mail that waits for a domain that left it keeps
-    /// its route and its signature for as long as the node runs.
+    /// Carries over state from the previous catalog after a directory reload at `now_ms` (Unix
+    /// milliseconds). Queued mail of removed domains keeps its route and signing for as long as the
+    /// node runs.
     #[must_use]
     pub fn carry_over_from(mut self, before: &Catalog, now_ms: u64) -> Catalog {
         for (domain, former) in &before.retired {
@@ -315,47 +320,50 @@ impl Catalog {
         &self.dkim
     }
 
-    /// The `domain` of the RelayDomain that says who may send from a domain: its own, or a wildcard.
+    /// The `domain` of the RelayDomain that says who may send from a domain: its own, or a
+    /// wildcard.
     pub fn outbound_declaration(&self, domain: &str) -> Option<&str> {
         self.declared.outbound(domain).map(|declared| &**declared)
     }
 
-    /// When deferred mail is tried again.
+    /// Returns the retry schedule for deferred mail.
     pub fn retry(&self) -> &RetrySchedule {
         &self.retry
     }
 
-    /// How much of people's addresses logs show.
+    /// Returns how much of each email address is logged.
     pub fn log_addresses(&self) -> AddressDetail {
         self.log_addresses
     }
 
-    /// DNS servers to ask; empty: as the system's resolv.conf says.
+    /// Returns the DNS servers to use. Empty means the system's `resolv.conf`.
     pub fn resolvers(&self) -> &[SocketAddr] {
         &self.resolvers
     }
 
-    /// Bounds of an edge node, when an EdgePool was declared.
+    /// Returns the edge settings, if an EdgePool is declared.
     pub fn edge(&self) -> Option<&EdgeSettings> {
         self.edge.as_ref()
     }
 
-    /// What the relay is called, when a RelayCluster says so. Which name a node has: [`crate::ProcessName`].
+    /// Returns the RelayCluster's hostname, if set. See [`crate::ProcessName`] for a node's
+    /// effective name.
     pub fn hostname(&self) -> Option<&str> {
         self.hostname.as_deref()
     }
 
-    /// What the node's EdgePool calls its nodes.
+    /// Returns the hostname set by the node's EdgePool.
     pub fn edge_hostname(&self) -> Option<&str> {
         self.edge_hostname.as_deref()
     }
 
-    /// What the node's DeliveryPool calls its nodes.
+    /// Returns the hostname set by the node's DeliveryPool.
     pub fn delivery_hostname(&self) -> Option<&str> {
         self.delivery_hostname.as_deref()
     }
 
-    /// What the relay's nodes that accept mail are called, as declared: an MX record that names one leads back here.
+    /// Returns the declared hostnames of the relay's edge nodes. An MX record that names one is a
+    /// loop.
     pub fn own_names(&self) -> impl Iterator<Item = &str> {
         let names = [&self.edge_hostname, &self.hostname];
         names.into_iter().filter_map(|name| name.as_deref())
@@ -366,12 +374,14 @@ impl Catalog {
         self.delivery.clone().unwrap_or_default()
     }
 
-    /// Providers, tenants' shares and reply rules: the built-in ones, with the RelayCluster's changes.
+    /// Providers, tenants' shares and reply rules: the built-in ones, with the RelayCluster's
+    /// changes.
     pub fn pacing(&self) -> &Arc<Pacing> {
         &self.pacing
     }
 
-    /// The name of the node's DeliveryPool, `default` when none is declared, and the limits of all its nodes together.
+    /// The name of the node's DeliveryPool, `default` when none is declared, and the limits of all
+    /// its nodes together.
     pub fn pool_limits(&self) -> (&str, SharedLimits) {
         match &self.delivery {
             Some(settings) => (&*settings.pool, settings.pool_limits),
@@ -379,7 +389,7 @@ impl Catalog {
         }
     }
 
-    /// Token endpoints of smart hosts may be at loopback and private addresses.
+    /// Returns true if smart host token endpoints may use loopback and private addresses.
     pub fn private_token_endpoints(&self) -> bool {
         self.private_token_endpoints
     }
@@ -405,17 +415,17 @@ impl Catalog {
         &self.sink_networks
     }
 
-    /// Nothing is accepted: no domain was declared that takes mail, and nobody may send.
+    /// Returns true if there are no inbound domains, permitted networks or accounts.
     pub fn relays_nothing(&self) -> bool {
         self.inbound.is_empty() && self.allowed_senders.is_empty() && !self.has_accounts()
     }
 
-    /// How many domains take mail, and how many networks may send.
+    /// Returns the numbers of inbound domains and permitted networks.
     pub fn counts(&self) -> (usize, usize) {
         (self.inbound.len(), self.allowed_senders.len())
     }
 
-    /// The domains that take mail, in order, as they were declared.
+    /// Returns the inbound domains by declared name, sorted.
     pub fn inbound_domains(&self) -> impl Iterator<Item = (&str, &Inbound)> {
         let mut all: Vec<_> = self.inbound.iter().collect();
         all.sort_by_key(|(domain, _)| *domain);

@@ -1,4 +1,4 @@
-//! The resources of a directory to documents; what holds between several of them.
+//! Compiles a directory's resources to documents and validates them against each other.
 
 mod accounts;
 mod history;
@@ -31,29 +31,30 @@ use crate::table::Documents;
 use crate::validate::parse_network;
 use crate::wildcard::{EVERY_DOMAIN, apex, parse_declared};
 
-/// What a directory declares.
+/// The compiled resources of a directory.
 #[derive(Clone, Debug, Default)]
 pub struct Compiled {
-    /// What nodes get, by key. Without keys, which are sealed by who has the sealing key.
+    /// Documents for nodes, sorted by key. Excludes private keys, which the holder of the sealing
+    /// key adds.
     pub documents: Vec<Document>,
-    /// DKIM keys of a person's own, whose files are to be read.
+    /// Imported DKIM keys whose files must be read.
     pub keys: Vec<KeyFile>,
-    /// What smart hosts are logged in to with, whose files are to be read; each once.
+    /// Smart host credentials whose files must be read, deduplicated.
     pub credentials: Vec<CredentialFile>,
-    /// CA bundles, whose files are to be read; each once.
+    /// CA bundles whose files must be read, deduplicated.
     pub ca_files: Vec<CaFile>,
-    /// Accounts whose passwords are in files. Nobody logs in with their documents until [`encode::submission_account`] made them again
-    /// with what is kept of the passwords.
+    /// Accounts whose passwords are in files. They cannot log in until
+    /// [`encode::submission_account`] re-encodes their documents with password verifiers.
     pub accounts: Vec<AccountFile>,
     /// EventSinks, whose secrets are in files.
     pub sinks: Vec<SinkFile>,
-    /// What the EdgePool says, when there is one.
+    /// The EdgePool's settings, if there is one.
     pub edge: Option<EdgeSettings>,
-    /// What the EdgePool calls its nodes.
+    /// The hostname set by the EdgePool.
     pub edge_hostname: Option<String>,
-    /// What the DeliveryPool calls its nodes.
+    /// The hostname set by the DeliveryPool.
     pub delivery_hostname: Option<String>,
-    /// What the DeliveryPool says, when there is one.
+    /// The DeliveryPool's settings, if there is one.
     pub delivery: Option<DeliverySettings>,
     /// The DeliveryPool's smart hosts, in order.
     pub smart_hosts: Vec<SmartHost>,
@@ -61,7 +62,7 @@ pub struct Compiled {
     pub pools: Vec<String>,
     /// The EdgePool and the DeliveryPool, for nodes that get them from the queue.
     pub pool_documents: Vec<Document>,
-    /// What is allowed and hardly meant.
+    /// Settings that are valid but probably mistakes.
     pub warnings: Vec<Problem>,
 }
 
@@ -76,28 +77,28 @@ pub struct KeyFile {
     pub domain: String,
     /// The record is at `<selector>._domainkey.<domain>`.
     pub selector: String,
-    /// Where it is.
+    /// The directory under `secrets/` that holds the key.
     pub secret_name: String,
     /// The domain names smart hosts ([`crate::encode::DkimKeyInfo`]).
     pub has_smart_hosts: bool,
 }
 
-/// An account whose password is in files of the directory: `secrets/<secret_name>/password`, and `previousPassword` and `username` when they
-/// are there.
+/// An account whose password is in files of the directory: `secrets/<secret_name>/password`, and
+/// `previousPassword` and `username` when they are there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccountFile {
     /// Namespace of the SubmissionAccount.
     pub namespace: String,
     /// Its name.
     pub name: String,
-    /// Where the password is.
+    /// The directory under `secrets/` that holds the password.
     pub secret_name: String,
-    /// What it says.
+    /// The account's spec.
     pub spec: SubmissionAccountSpec,
 }
 
 impl Compiled {
-    /// No resource was declared, of any kind.
+    /// Returns true if no resource was declared.
     pub fn is_empty(&self) -> bool {
         self.documents.is_empty() && self.pools.is_empty()
     }
@@ -107,7 +108,7 @@ impl Compiled {
         self.count(DocumentKind::RelayDomain)
     }
 
-    /// A RelayCluster was declared.
+    /// Returns true if a RelayCluster was declared.
     pub fn has_cluster(&self) -> bool {
         self.count(DocumentKind::RelayCluster) > 0
     }
@@ -117,7 +118,7 @@ impl Compiled {
         kinds.filter(|one| *one == kind).count()
     }
 
-    /// The questions of a node that reads the directory itself.
+    /// Builds the catalog for a node that reads the directory itself.
     pub fn catalog(&self) -> Catalog {
         let mut documents = Documents::default();
         let all = self
@@ -125,7 +126,8 @@ impl Compiled {
             .iter()
             .map(|one| (one.key.clone(), one.body.clone()));
         let rejected = documents.apply_changes(all, []);
-        // They were compiled by this very program. Only names to log in with may also come from files that others wrote.
+        // This program compiled the documents, so they are valid. Only usernames may also come from
+        // external files.
         let is_account =
             |(key, _): &(DocumentKey, String)| key.kind == DocumentKind::SubmissionAccount;
         debug_assert!(rejected.iter().all(is_account), "{rejected:?}");
@@ -154,8 +156,8 @@ impl Compiled {
     }
 }
 
-/// Compiles the resources of a directory, given as (file name, text), to what one node asks. All faults are reported
-/// together; with any, there is no catalog.
+/// Compiles a directory's resources, given as (file name, text), to a catalog. Fails with all
+/// errors together.
 pub fn load_dir(files: Vec<(String, String)>) -> Result<Catalog, InvalidResources> {
     Ok(compile_dir(files)?.catalog())
 }
@@ -165,7 +167,7 @@ pub fn load_dir(files: Vec<(String, String)>) -> Result<Catalog, InvalidResource
 /// # Errors
 /// All faults, together.
 pub fn compile_dir(mut files: Vec<(String, String)>) -> Result<Compiled, InvalidResources> {
-    // The order of a directory is chance; the order of errors must not be.
+    // Directory order is arbitrary, but errors must have a stable order.
     files.sort();
     let mut problems = Vec::new();
     let mut documents = Vec::new();
@@ -187,11 +189,11 @@ pub fn compile_dir(mut files: Vec<(String, String)>) -> Result<Compiled, Invalid
 struct Compiler<'a> {
     problems: Vec<Problem>,
     compiled: Compiled,
-    /// The RelayCluster and its namespace, when one was declared: it binds as on Kubernetes.
+    /// The RelayCluster and its namespace, if declared. Its restrictions apply as on Kubernetes.
     cluster: Option<(&'a str, &'a RelayClusterSpec)>,
-    /// It has `access.networks`, even an empty one.
+    /// The RelayCluster sets `access.networks`, even if empty.
     restricts_networks: bool,
-    /// Tenants' domains that name keys of their own.
+    /// The (tenant, domain) pairs with imported DKIM keys.
     signed: HashSet<(&'a str, String)>,
     /// By tenant: the domains that accounts send from (true), and wildcards that cover one (false).
     senders: HashMap<(&'a str, String), bool>,
@@ -202,7 +204,7 @@ struct Compiler<'a> {
 impl<'a> Compiler<'a> {
     fn compile(mut self, documents: &'a [parse::Document]) -> Result<Compiled, InvalidResources> {
         self.reject_duplicates(documents);
-        // The cluster first: it bounds the domains.
+        // Compile the cluster first, since it restricts the domains.
         for document in documents {
             self.compile_cluster_or_pool(document);
         }
@@ -243,7 +245,8 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// One resource of a name; one cluster and one pool of each kind a directory, because a process is a node of one.
+    /// Rejects duplicate resource names, and a second cluster or pool of the same kind, since a
+    /// process belongs to only one.
     fn reject_duplicates(&mut self, documents: &[parse::Document]) {
         let mut seen: HashMap<String, &SourceLocation> = HashMap::new();
         for document in documents {
@@ -366,10 +369,10 @@ impl<'a> Compiler<'a> {
         }));
     }
 
-    /// Notes what is allowed and hardly meant.
+    /// Warns about settings that are valid but probably mistakes.
     fn warn(&mut self, document: &parse::Document, spec: &RelayDomainSpec, domain: &str) {
         let place = &document.place;
-        // A wildcard without keys of its own has those of the domain that it is below.
+        // A wildcard without its own keys uses its parent domain's.
         let above = (document.tenant.as_str(), apex(domain).to_owned());
         let is_signed = self.signed.contains(&above);
         let has_account = self.has_account(&document.tenant, domain);
@@ -412,7 +415,7 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// What a declared RelayCluster does not allow.
+    /// Returns the domain's violations of the RelayCluster's access rules.
     fn refusals(&self, document: &parse::Document, spec: &RelayDomainSpec) -> Vec<Refusal> {
         let Some((namespace, cluster)) = self.cluster else {
             return Vec::new();
@@ -451,12 +454,12 @@ impl<'a> Compiler<'a> {
     }
 }
 
-/// A pool's name for its nodes. What is wrong with it is a fault of the pool.
+/// Parses a pool's hostname. Errors are ignored here, since pool validation reports them.
 fn pool_hostname(hostname: Option<&str>) -> Option<String> {
     parse_hostname(hostname?).ok().flatten()
 }
 
-/// The value, or its faults noted.
+/// Returns the value, or records its faults and returns `None`.
 fn record_faults<T>(
     problems: &mut Vec<Problem>,
     place: &SourceLocation,

@@ -1,4 +1,4 @@
-//! What nodes make of single documents. What cannot be used is an error with its cause.
+//! Decodes and validates individual documents on a node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub(crate) struct Outbound {
     pub networks: Vec<IpNet>,
     pub tenant: Arc<str>,
     pub class: Arc<str>,
-    /// Its mail should be signed; and while no key can, it waits.
+    /// `Some` if mail should be signed. `Some(true)` defers mail while no key can sign.
     pub sign: Option<bool>,
     pub sign_headers: Arc<[Arc<str>]>,
     pub limits: Limits,
@@ -71,30 +71,30 @@ pub struct Key {
     pub domain: String,
     /// The record is at `<selector>._domainkey.<domain>`.
     pub selector: String,
-    /// How it signs.
+    /// The signature algorithm.
     pub algorithm: DkimAlgorithm,
-    /// It signs; else it was only sent ahead.
+    /// The key is used for signing. Otherwise it was only distributed in advance.
     pub active: bool,
     /// The private key.
     pub sealed: Sealed,
 }
 
-/// An account, without what others say of its domains.
+/// A decoded account, before its domains are resolved.
 #[derive(Clone, Debug)]
 pub(crate) struct Login {
     pub username: Arc<str>,
     pub verifiers: Vec<Verifier>,
     pub senders: Arc<[AddressPattern]>,
-    /// `None`: that of the domain of its first sender.
+    /// Mail class. `None` uses the class of the first sender's domain.
     pub class: Option<Arc<str>>,
     pub networks: Vec<IpNet>,
     pub limits: Limits,
     pub suspended: bool,
-    /// Logs in with its tokens.
+    /// The ServiceAccount whose tokens authenticate as this account.
     pub service_account: Option<String>,
 }
 
-/// How much may be sent in an hour; `None`: any number.
+/// Hourly sending limits. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Limits {
     pub messages: Option<u32>,
@@ -121,7 +121,7 @@ pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, String> {
         log_addresses: match body.log_addresses {
             0 => AddressDetail::Full,
             1 => AddressDetail::Domain,
-            // A later program may know more words; this one shows too little rather than too much.
+            // A newer version may add levels. Log too little rather than too much.
             _ => AddressDetail::None,
         },
         hostname: parse_hostname(&body.hostname)?.map(Into::into),

@@ -1,4 +1,4 @@
-//! What a DeliveryPool says of each of its nodes, as they use it.
+//! Per-node settings from a DeliveryPool.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,19 +12,19 @@ pub(crate) const DEFAULT_POOL: &str = "default";
 /// Settings of one delivery node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeliverySettings {
-    /// Open connections in all.
+    /// Maximum open connections in total.
     pub connections: usize,
     /// Open connections to one site: all destinations with the same MX hosts count together.
     pub connections_per_site: usize,
     /// Messages before a connection is closed.
     pub messages_per_connection: usize,
-    /// How long the TCP connection is waited for.
+    /// TCP connect timeout.
     pub connect_timeout: Duration,
-    /// How long greeting and replies are waited for.
+    /// Timeout for the greeting and command replies.
     pub reply_timeout: Duration,
-    /// How long the reply to the final dot is waited for.
+    /// Timeout for the reply to the final dot.
     pub final_reply_timeout: Duration,
-    /// How long a leaving node waits for its transactions.
+    /// How long a node waits for its transactions at shutdown.
     pub drain: Duration,
     /// Next hops are reached over IPv4 only.
     pub ipv4_only: bool,
@@ -65,7 +65,7 @@ impl DeliverySettings {
         }
     }
 
-    /// The same with the pool's name, which is no part of its spec.
+    /// Sets the pool's name, which is not part of its spec.
     pub(crate) fn named(self, name: &str) -> DeliverySettings {
         DeliverySettings {
             pool: name.into(),

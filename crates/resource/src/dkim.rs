@@ -1,4 +1,4 @@
-//! DKIM records: what a domain must publish for a key, and whether what was found there is that (RFC 6376 section 3.6.1,
+//! Builds DKIM DNS records and compares them with published ones (RFC 6376 section 3.6.1,
 //! RFC 8463).
 
 use std::collections::BTreeMap;
@@ -10,36 +10,36 @@ use keys::{KeyAlgorithm, KeyError, PrivateKey, base64};
 
 use crate::kind::DkimAlgorithm;
 
-/// Octets of one character string of a TXT record (RFC 1035 section 3.3.14).
+/// Maximum length of a character string in a TXT record (RFC 1035 section 3.3.14).
 const STRING_BYTES_MAX: usize = 255;
-/// The label under which the keys of a domain are.
+/// The DNS label under which a domain's keys are published.
 const LABEL: &str = "_domainkey";
 
-/// The public half of a key, as its record says it.
+/// A DKIM public key, as published in DNS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PublicKey {
-    /// How it signs.
+    /// The signature algorithm.
     pub algorithm: DkimAlgorithm,
-    /// `p=`: the SubjectPublicKeyInfo of RSA, the 32 octets of Ed25519.
+    /// The `p=` value: the SubjectPublicKeyInfo for RSA, or the 32 raw bytes for Ed25519.
     pub bytes: Vec<u8>,
 }
 
-/// How what was found compares with what should be there.
+/// The result of comparing a published record with a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// It is the key's record.
+    /// The record matches the key.
     Same,
-    /// It is a record of another key, or of none.
+    /// The record is invalid or holds another key.
     Other,
-    /// It says that the key is not valid any more (RFC 6376 section 3.6.1: an empty `p=`).
+    /// The key is revoked: `p=` is empty (RFC 6376 section 3.6.1).
     Revoked,
 }
 
 impl PublicKey {
-    /// Of a private key.
+    /// Derives the public key from a private key.
     ///
     /// # Errors
-    /// DKIM cannot sign with it.
+    /// Fails if the key cannot be used for DKIM.
     pub fn from_private(key: &PrivateKey) -> Result<PublicKey, KeyError> {
         key.check_for_dkim()?;
         if key.kind() == KeyAlgorithm::Ed25519 {
@@ -64,7 +64,7 @@ impl PublicKey {
         })
     }
 
-    /// Of a record's text; `None`: it is no record of a key that is valid.
+    /// Parses a record. Returns `None` if it is invalid or revoked.
     pub fn from_record(text: &str) -> Option<PublicKey> {
         let tags = tags(text)?;
         let algorithm = match tags.get("k").map_or("rsa", String::as_str) {
@@ -130,16 +130,17 @@ pub fn generate(algorithm: DkimAlgorithm) -> Result<PrivateKey, GenerateError> {
     keys::private_key(&der).map_err(|_| GenerateError)
 }
 
-/// The record of a key that is not valid any more.
+/// The record of a revoked key.
 pub const REVOKED_RECORD: &str = "v=DKIM1; p=";
 
-/// Name of a key's record. Keys of a wildcard are published at the domain that it is below.
+/// Returns the DNS name of a key's record. A wildcard's keys are published at its parent domain.
 pub fn record_name(selector: &str, domain: &str) -> String {
     format!("{selector}.{LABEL}.{}", crate::apex(domain))
 }
 
-/// The tags of a record (RFC 6376 section 3.2), without white space in values; `None`: it is no such list, names one twice, or has
-/// `v` anywhere but first, for which verifiers reject the key (section 3.6.1).
+/// Parses a record's tags (RFC 6376 section 3.2), removing whitespace from values. Returns `None`
+/// for bad syntax, a duplicate tag, or a `v` tag that is not first, which verifiers reject (section
+/// 3.6.1).
 fn tags(record: &str) -> Option<BTreeMap<String, String>> {
     let mut tags = BTreeMap::new();
     for part in record.split(';') {
@@ -158,12 +159,12 @@ fn tags(record: &str) -> Option<BTreeMap<String, String>> {
     Some(tags)
 }
 
-/// A TXT record's text as zone files want it: quoted strings of at most 255 octets.
+/// Formats TXT data for a zone file, as quoted strings of at most 255 bytes.
 pub fn split(text: &str) -> String {
     let mut parts = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
-        // Records of keys are ASCII; anything else is cut before a character.
+        // Key records are ASCII. Other text is split at a character boundary.
         let mut end = rest.len().min(STRING_BYTES_MAX);
         while !rest.is_char_boundary(end) {
             end -= 1;
@@ -179,8 +180,8 @@ pub fn split(text: &str) -> String {
     }
 }
 
-/// The selector of a key that is made on a day (`yyyymmdd`): `<prefix><day><a|e>`, with `-2` and so on behind it while it is
-/// taken. A selector is never used again.
+/// Returns the selector for a key created on `day` (`yyyymmdd`): `<prefix><day><a|e>`, with `-2`
+/// and so on appended if it is taken. Selectors are never reused.
 pub fn selector(
     prefix: &str,
     day: &str,

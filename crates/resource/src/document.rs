@@ -1,7 +1,8 @@
-//! Documents: what is declared in the form that nodes get it. Octets under a key; the queue keeps them unread.
+//! Documents: compiled resources as distributed to nodes. Each is a byte string under a key, opaque
+//! to the queue.
 //!
-//! The messages are compiled from resources by whoever declares (the operator, `postroad apply`), and read by edge and
-//! delivery nodes of perhaps another version: fields are only added, and numbers never used again.
+//! The operator or `postroad apply` writes them, and edge and delivery nodes of possibly different
+//! versions read them. Only add fields, and never reuse tag numbers.
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,10 +16,11 @@ mod pacing;
 pub use bodies::*;
 pub use pacing::*;
 
-/// Octets of a document's key, `Kind/namespace/name`: three names of Kubernetes (63 octets; a DkimKey's name 128).
+/// Maximum length in bytes of a `Kind/namespace/name` key: three Kubernetes names of 63 bytes, or
+/// 128 for a DkimKey's name.
 pub const KEY_BYTES_MAX: usize = 256;
-/// Octets of a document's body: a RelayDomain with all its targets, networks and recipients has about 28 KiB. What takes more is refused
-/// where it is declared; a queue node keeps them all in memory.
+/// Maximum size of a document body in bytes, since queue nodes keep all documents in memory. The
+/// largest RelayDomain takes about 28 KiB. Larger resources are rejected when declared.
 pub const BODY_BYTES_MAX: usize = 32 << 10;
 
 /// Which nodes get a document.
@@ -34,30 +36,30 @@ pub enum Audience {
     Queue,
 }
 
-/// What a document is of: the first part of its key.
+/// The kind of a document, which is the first part of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum DocumentKind {
-    /// Of [`ClusterBody`].
+    /// The body is a [`ClusterBody`].
     RelayCluster,
-    /// Of [`DomainBody`].
+    /// The body is a [`DomainBody`].
     RelayDomain,
-    /// Of [`KeyBody`].
+    /// The body is a [`KeyBody`].
     DkimKey,
-    /// Of [`AccountBody`].
+    /// The body is an [`AccountBody`].
     SubmissionAccount,
-    /// Of [`CredentialBody`].
+    /// The body is a [`CredentialBody`].
     Credential,
-    /// Of [`TokenIssuerBody`].
+    /// The body is a [`TokenIssuerBody`].
     TokenIssuer,
-    /// Its spec as JSON, for edge nodes without a pool of their own.
+    /// The body is the pool's spec as JSON, for edge nodes without their own pool.
     EdgePool,
-    /// The same for delivery nodes.
+    /// The body is the pool's spec as JSON, for delivery nodes without their own pool.
     DeliveryPool,
-    /// Of [`SinkBody`].
+    /// The body is a [`SinkBody`].
     EventSink,
     /// A [`CredentialBody`] with the [`crate::SinkSecrets`] of the EventSink of the same name.
     SinkSecret,
-    /// Of [`CaBundleBody`].
+    /// The body is a [`CaBundleBody`].
     CaBundle,
 }
 
@@ -82,7 +84,7 @@ impl fmt::Display for DocumentKind {
 /// `Kind/namespace/name`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct DocumentKey {
-    /// What it is of.
+    /// The document's kind.
     pub kind: DocumentKind,
     /// The resource's namespace.
     pub namespace: String,
@@ -91,7 +93,7 @@ pub struct DocumentKey {
 }
 
 impl DocumentKey {
-    /// Of parts that were checked where they came in.
+    /// Creates a key from already validated parts.
     pub fn new(kind: DocumentKind, namespace: &str, name: &str) -> DocumentKey {
         DocumentKey {
             kind,
@@ -140,16 +142,16 @@ impl FromStr for DocumentKey {
     }
 }
 
-/// One declared thing, compiled.
+/// A compiled resource, as distributed to nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Document {
-    /// Names it.
+    /// The document's unique key.
     pub key: DocumentKey,
     /// `metadata.generation` of what it was compiled from; 0 for files.
     pub generation: u64,
-    /// Who gets it.
+    /// Which nodes receive the document.
     pub audience: Audience,
-    /// What the key's kind says.
+    /// The encoded body, whose format depends on the key's kind.
     pub body: Bytes,
 }
 
@@ -174,21 +176,22 @@ impl Document {
     }
 }
 
-/// The key of what a person said of new stored formats. It declares nothing: only the control group's leader reads it.
+/// Key of the administrator's setting for stored format upgrades. Only the control group's leader
+/// reads it.
 pub const UPGRADE_KEY: &str = "Upgrade/postroad/state-machine";
 
-/// The key of people's pauses of delivery. It declares nothing: only the control group's leader reads it.
+/// Key of the manual delivery pauses. Only the control group's leader reads it.
 pub const PAUSES_KEY: &str = "Pauses/postroad/manual";
 
-/// Keys of what the queue counts for smart hosts with a limit for the day begin so. They declare nothing either.
+/// Key prefix of the queue's counters for smart hosts with a daily limit.
 pub const RESERVED_RECIPIENTS: &str = "ReservedRecipients/";
 
-/// A document that queue nodes write for themselves. Those who follow what is declared pass it by.
+/// Returns true for a document that is internal to queue nodes. Config watchers ignore these.
 pub fn is_queue_internal(key: &str) -> bool {
     key == UPGRADE_KEY || key == PAUSES_KEY || key.starts_with(RESERVED_RECIPIENTS)
 }
 
-/// SHA-256 of some octets.
+/// Returns the SHA-256 digest of the input.
 pub fn sha256(bytes: &[u8]) -> [u8; 32] {
     let mut out = [0; 32];
     out.copy_from_slice(digest(&SHA256, bytes).as_ref());

@@ -1,4 +1,4 @@
-//! What an EdgePool says of each of its nodes, as they use it.
+//! Per-node settings from an EdgePool.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -11,30 +11,30 @@ use crate::filters::{BlockListSettings, MilterSettings};
 use crate::kind::{AuthUse, ClientAddress, EdgeLimits, SmtpExtension, TlsMode};
 use crate::validate::parse_proxy_network;
 
-/// Bounds for one node at the edge.
+/// Settings and limits of one edge node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EdgeSettings {
-    /// SMTP sessions at once.
+    /// Maximum concurrent SMTP sessions.
     pub connections: usize,
-    /// SMTP sessions at once from one source (an IPv6 client counts by its /64).
+    /// Maximum concurrent SMTP sessions per source. IPv6 clients are grouped by /64.
     pub connections_per_source: usize,
-    /// Largest message, octets.
+    /// Maximum message size in bytes.
     pub message_size: u64,
-    /// Recipients a message.
+    /// Maximum recipients per message.
     pub recipients: usize,
-    /// How long a leaving node waits for its SMTP sessions.
+    /// How long a node waits for its SMTP sessions at shutdown.
     pub drain: Duration,
-    /// Who gets the mail to `Postmaster`; `None`: it is refused.
+    /// The address that receives mail to `Postmaster`. If `None`, such mail is rejected.
     pub postmaster: Option<Arc<str>>,
-    /// How long a client waits for the greeting, and may not talk; zero: neither.
+    /// Delay before the greeting. Clients that talk early are rejected. Zero disables both.
     pub greeting_pause: Duration,
-    /// Not offered in the answer to EHLO.
+    /// Extensions omitted from the EHLO reply.
     pub disabled_extensions: Vec<SmtpExtension>,
     /// Where clients' addresses come from; `None`: it is not stated.
     pub client_address: Option<ClientAddress>,
     /// Proxies that speak the PROXY protocol.
     pub proxies: ProxyNetworks,
-    /// What is special to single ports; empty: none is declared.
+    /// Per-port settings, if any are declared.
     pub listeners: Vec<ListenerSettings>,
     /// The authserv-id (RFC 8601 section 2.5), lower-case A-labels; `None`: the node's host name.
     pub authentication_id: Option<Arc<str>>,
@@ -44,18 +44,18 @@ pub struct EdgeSettings {
     pub block_lists: Arc<[BlockListSettings]>,
 }
 
-/// What an EdgePool says of one port.
+/// Settings of one listening port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenerSettings {
     /// Name of the port.
     pub name: Arc<str>,
     /// Port that the node listens on: on Kubernetes that of the pod.
     pub port: u16,
-    /// Port as it is declared: that of the Service, and of a node that clients reach without one.
+    /// The declared port: the Service's port, or the node's own if there is no Service.
     pub declared_port: u16,
-    /// It is for mail clients (RFC 6409), and not for other mail servers.
+    /// The port is for mail submission (RFC 6409) rather than for other mail servers.
     pub submission: bool,
-    /// When it is encrypted.
+    /// The port's TLS mode.
     pub tls: TlsMode,
     /// Whether clients log in.
     pub auth: AuthUse,
@@ -64,7 +64,7 @@ pub struct ListenerSettings {
 }
 
 impl SmtpExtension {
-    /// As it stands in the answer to EHLO.
+    /// Returns the extension's EHLO keyword.
     pub fn keyword(self) -> &'static str {
         match self {
             SmtpExtension::Pipelining => "PIPELINING",
@@ -79,23 +79,23 @@ impl SmtpExtension {
     }
 }
 
-/// Networks of proxies that say in a PROXY protocol header for whom they connect.
+/// Networks of trusted proxies, which send PROXY protocol headers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProxyNetworks(Arc<[IpNet]>);
 
 impl ProxyNetworks {
-    /// A connection from this address comes from one of the proxies.
+    /// Returns true if `address` belongs to a trusted proxy.
     pub fn contains(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         self.0.iter().any(|network| network.contains(&address))
     }
 
-    /// Each of them.
+    /// Iterates over the networks.
     pub fn iter(&self) -> impl Iterator<Item = &IpNet> {
         self.0.iter()
     }
 
-    /// There are none.
+    /// Returns true if no proxy is trusted.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -107,7 +107,7 @@ impl FromIterator<IpNet> for ProxyNetworks {
     }
 }
 
-/// As on a command line: separated by commas or spaces.
+/// Parses a list of networks separated by commas or whitespace.
 impl FromStr for ProxyNetworks {
     type Err = String;
 

@@ -1,5 +1,5 @@
-//! One resource to the document that nodes get. What it says is checked here, whoever it came through: an API server's rules
-//! are written in another language, and may be older.
+//! Validates one resource and encodes it as a document for nodes. Validation always runs here,
+//! because an API server's rules are a separate implementation and may be older.
 
 use std::iter::Enumerate;
 use std::slice::Iter;
@@ -20,12 +20,12 @@ use crate::document::{BODY_BYTES_MAX, Document};
 pub use crate::smart_host::credential;
 pub use crate::token_issuer::token_issuer;
 
-/// What is wrong with one field.
+/// A validation error in one field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FieldError {
-    /// As `spec.inbound.targets[0].host`.
+    /// The field's path, such as `spec.inbound.targets[0].host`.
     pub field: String,
-    /// What is wrong and what to write.
+    /// The error and how to fix it.
     pub text: String,
 }
 
@@ -35,16 +35,16 @@ impl std::fmt::Display for FieldError {
     }
 }
 
-/// Where a resource is read: what Services are called there.
+/// Where a resource comes from, which determines whether Service references work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResourceSource {
-    /// A Service is a host of the cluster's DNS.
+    /// From Kubernetes, where Services resolve through cluster DNS.
     Kubernetes,
-    /// There are none.
+    /// From files, where there are no Services.
     Files,
 }
 
-/// Names a resource in its cluster.
+/// A resource's namespace, name and generation.
 #[derive(Clone, Copy, Debug)]
 pub struct ResourceId<'a> {
     /// `metadata.namespace`.
@@ -55,7 +55,7 @@ pub struct ResourceId<'a> {
     pub generation: u64,
 }
 
-/// Faults as they are found.
+/// Collects validation errors.
 #[derive(Default)]
 pub(crate) struct Validator {
     pub faults: Vec<FieldError>,
@@ -69,12 +69,12 @@ impl Validator {
         });
     }
 
-    /// The value, or its fault noted.
+    /// Returns the value, or records the error and returns `None`.
     pub fn value<T>(&mut self, field: &str, result: Result<T, String>) -> Option<T> {
         result.map_err(|text| self.fault(field, text)).ok()
     }
 
-    /// The entries of a list with their positions; it is a fault if there are too many.
+    /// Enumerates a list, recording an error if it has more than `max` entries.
     pub fn numbered<'a, I>(
         &mut self,
         field: &str,
@@ -87,7 +87,7 @@ impl Validator {
         list.iter().enumerate()
     }
 
-    /// The good values of a list; faults are noted with their position.
+    /// Parses each list entry and returns the valid ones. Errors are recorded with their index.
     pub fn each<I, T>(
         &mut self,
         field: &str,
@@ -100,8 +100,8 @@ impl Validator {
             .collect()
     }
 
-    /// The document, if nothing is wrong. One that is too large is a fault of its resource: the queue would refuse it with all that is
-    /// declared beside it.
+    /// Returns the document if there are no errors. An oversized document is an error here, because
+    /// the queue would reject it together with all other changes.
     pub fn document(mut self, document: Option<Document>) -> Result<Document, Vec<FieldError>> {
         let size = document.as_ref().map_or(0, |one| one.body.len());
         if size > BODY_BYTES_MAX {

@@ -1,8 +1,8 @@
-//! What is wrong with a declared resource, where, and what to write instead.
+//! Errors in declared resources, with their locations and suggested fixes.
 
 use std::fmt;
 
-/// One fault in one place.
+/// One error or warning, with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
     /// Name of the file as it was given.
@@ -11,11 +11,11 @@ pub struct Problem {
     pub document: usize,
     /// Line of the file, from 1; 0: not known.
     pub line: u64,
-    /// `Kind namespace/name`, when the document got that far.
+    /// `Kind namespace/name`, if parsing got that far.
     pub resource: Option<String>,
     /// The field, as `spec.inbound.targets[0].host`; empty: the document as a whole.
     pub field: String,
-    /// What is wrong with it and what to do.
+    /// The error and how to fix it.
     pub text: String,
 }
 
@@ -35,10 +35,10 @@ impl fmt::Display for Problem {
     }
 }
 
-/// The resources cannot be used; every fault that was found, one a line.
+/// All errors found in a set of resources, displayed one per line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct InvalidResources {
-    /// At least one.
+    /// The errors. Never empty.
     pub problems: Vec<Problem>,
 }
 

@@ -1,4 +1,4 @@
-//! Milters and DNS block lists of an EdgePool: checked, and as nodes use them.
+//! Validated milter and DNS block list settings of an EdgePool.
 
 use std::fmt;
 use std::net::Ipv4Addr;
@@ -13,21 +13,21 @@ use crate::kind::edge_pool::filters::{
 use crate::kind::{BlockListAction, BlockListSpec, MilterFailure, MilterMail, MilterSpec};
 use crate::validate::{bounded, parse_domain, parse_host, parse_label};
 
-/// Octets of the path of a Unix socket: `sun_path` of Linux, less the final zero.
+/// Maximum Unix socket path length: Linux's `sun_path` without the terminating NUL.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
-/// A milter that an edge node asks.
+/// Settings of one milter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MilterSettings {
     /// For logs and metrics; unique in a pool.
     pub name: Arc<str>,
-    /// Where it listens.
+    /// The milter's address.
     pub address: MilterAddress,
-    /// Which mail it sees.
+    /// Which mail the milter receives.
     pub mail: MilterMail,
-    /// What happens to a message when it fails.
+    /// What happens to a message if the milter fails.
     pub on_failure: MilterFailure,
-    /// How long it may take for one message.
+    /// Timeout per message.
     pub timeout: Duration,
 }
 
@@ -38,7 +38,7 @@ pub enum MilterAddress {
     Tcp {
         /// A name, or an IP address without brackets.
         host: String,
-        /// Never 0.
+        /// The TCP port, never 0.
         port: u16,
     },
     /// On a Unix socket, by its absolute path.
@@ -72,7 +72,7 @@ impl MilterAddress {
     }
 }
 
-/// As it is declared.
+/// Formats the address as it is written in the config.
 impl fmt::Display for MilterAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -84,7 +84,8 @@ impl fmt::Display for MilterAddress {
 }
 
 impl MilterMail {
-    /// The milter sees a message; `submitted`: its client may relay.
+    /// Returns true if the milter applies to a message. `submitted` is true if the client may
+    /// relay.
     pub fn covers(self, submitted: bool) -> bool {
         match self {
             MilterMail::All => true,
@@ -94,22 +95,23 @@ impl MilterMail {
     }
 }
 
-/// A DNS block list that an edge node asks.
+/// Settings of one DNS block list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockListSettings {
     /// Lower-case A-labels, without a final dot.
     pub zone: Arc<str>,
-    /// What happens to the mail of a client that it lists.
+    /// The action for mail from a listed client.
     pub action: BlockListAction,
-    /// The answers that count; empty: the usual ones. Ask [`BlockListSettings::is_listing`].
+    /// Answers that mean "listed". Empty uses the defaults: see [`BlockListSettings::is_listing`].
     pub answers: Vec<Ipv4Addr>,
 }
 
 impl BlockListSettings {
-    /// This A record says that a client is listed.
+    /// Returns true if this A record means that the client is listed.
     ///
-    /// Entries are in 127.0.0.0/8 (RFC 5782 section 2.3); other answers come from resolvers that rewrite missing names, and from zones that
-    /// changed hands. Lists answer 127.0.0.1 or 127.255.255.x to resolvers that they do not serve.
+    /// Entries are in 127.0.0.0/8 (RFC 5782 section 2.3). Other answers come from resolvers that
+    /// rewrite NXDOMAIN, or zones that changed owner. Lists answer 127.0.0.1 or 127.255.255.x to
+    /// resolvers that they do not serve.
     pub fn is_listing(&self, answer: Ipv4Addr) -> bool {
         if !self.answers.is_empty() {
             return self.answers.contains(&answer);
@@ -118,7 +120,7 @@ impl BlockListSettings {
     }
 }
 
-/// The good ones of `spec.milters`; faults are noted.
+/// Returns the valid entries of `spec.milters` and records errors for the rest.
 pub(crate) fn milters(check: &mut Validator, specs: &[MilterSpec]) -> Arc<[MilterSettings]> {
     let numbered = check.numbered("spec.milters", MILTERS_MAX, specs);
     let good = numbered.filter_map(|(n, spec)| {
@@ -142,7 +144,8 @@ pub(crate) fn milters(check: &mut Validator, specs: &[MilterSpec]) -> Arc<[Milte
     good.collect()
 }
 
-/// The good ones of `spec.blockLists`; faults are noted. A zone may stand twice: some of its answers refuse, and others mark.
+/// Returns the valid entries of `spec.blockLists` and records errors for the rest. A zone may
+/// appear twice, to reject on some answers and mark on others.
 pub(crate) fn block_lists(
     check: &mut Validator,
     specs: &[BlockListSpec],

@@ -1,6 +1,6 @@
-//! Why a text is not what it should be, where the text shows it: what editors, word processors and templates leave behind.
+//! Hints for YAML errors caused by editors, word processors and templates.
 
-/// Characters that look like one that YAML needs, and that one.
+/// Unicode lookalikes of YAML syntax characters, each with its ASCII equivalent.
 const LOOKALIKES: &[(char, char)] = &[
     ('–', '-'),
     ('—', '-'),
@@ -21,10 +21,11 @@ const LOOKALIKES: &[(char, char)] = &[
     ('’', '\''),
 ];
 
-/// Characters that begin no word without quotes in YAML. `*` begins the name of something said before, which has no dot.
+/// Characters that cannot start an unquoted YAML scalar. `*` starts an alias, which has no dot.
 const RESERVED: [char; 4] = ['@', '`', '%', '*'];
 
-/// What to say after an error of a document that has so many lines before it; empty: the text shows no cause.
+/// Returns a hint to append to a parse error, or an empty string. `line_offset` is the number of
+/// lines before this document in its file.
 pub(crate) fn for_parse_error(text: &str, line_offset: u64) -> String {
     if let Some(hint) = another_format(text) {
         return hint.into();
@@ -69,7 +70,7 @@ pub(crate) fn for_parse_error(text: &str, line_offset: u64) -> String {
     }
 }
 
-/// What another program writes under the name of a YAML file.
+/// Returns a hint if the text is RTF or HTML instead of YAML.
 fn another_format(text: &str) -> Option<&'static str> {
     let begin: String = text.trim_start().chars().take(9).collect();
     match begin.to_ascii_lowercase().as_str() {
@@ -83,7 +84,7 @@ fn another_format(text: &str) -> Option<&'static str> {
     }
 }
 
-/// What a line of fields needs and has not.
+/// Returns a hint for a common syntax mistake in a `key: value` line.
 fn mistyped(line: &str) -> Option<String> {
     let line = line.trim_start_matches([' ', '-']);
     let name = line.split(|c: char| !c.is_ascii_alphabetic()).next()?;
@@ -95,7 +96,7 @@ fn mistyped(line: &str) -> Option<String> {
         Some(value) if !name.is_empty() => value,
         _ => line,
     };
-    // Addresses and links have a colon without a blank too.
+    // Addresses and URLs also contain a colon without a following space.
     if value != line && !value.is_empty() && !value.starts_with([' ', ':', '/']) {
         return Some(format!("needs a blank behind `{name}:`"));
     }
@@ -103,17 +104,17 @@ fn mistyped(line: &str) -> Option<String> {
     let is_reserved = word.starts_with(RESERVED) && (!word.starts_with('*') || !is_alias(word));
     is_reserved.then(|| match word.contains('.') {
         true => format!("needs quotes: write \"{word}\""),
-        // No domain or address, and perhaps a password.
+        // Not a domain or address, so it may be a password: do not echo it.
         false => "needs quotes around what stands there".into(),
     })
 }
 
-/// It may name something that was said before.
+/// Returns true if the word could be a YAML alias.
 fn is_alias(word: &str) -> bool {
     word.len() > 1 && !word.contains('.')
 }
 
-/// The first character, outside of comments, that only looks like one of YAML's.
+/// Returns a hint for the first lookalike of a YAML syntax character outside comments.
 pub(crate) fn lookalike(text: &str, line_offset: u64) -> String {
     if let Some(hint) = another_format(text) {
         return hint.into();

@@ -1,5 +1,4 @@
-//! What the relay calls itself. The name may stand in four places; which one counts is decided here, for every role and for the
-//! operator.
+//! Chooses the relay's hostname from its four possible sources, for every role and the operator.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -7,35 +6,36 @@ use std::sync::Arc;
 use crate::catalog::Catalog;
 use crate::validate::parse_domain;
 
-/// Endings of names that mean something on one machine, or in one Kubernetes cluster.
+/// Suffixes of names that resolve only on one machine or in one Kubernetes cluster.
 const LOCAL_SUFFIXES: [&str; 4] = ["localhost", "localdomain", "svc", "cluster.local"];
-/// Endings that private networks use. Who writes such a name means it; a machine that merely has one is not known by it elsewhere.
+/// Suffixes used in private networks. Such a name counts as qualified if configured explicitly, but
+/// not as a machine's own name.
 const PRIVATE_SUFFIXES: [&str; 6] = ["local", "internal", "lan", "home", "home.arpa", "intranet"];
 
-/// The names that a node could have, in the order in which they count, each as [`parse_hostname`] gives it.
+/// A node's candidate hostnames in order of precedence, normalized by [`parse_hostname`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HostnameCandidates<'a> {
-    /// Of its pool: `spec.hostname` of an EdgePool, `spec.egress.hostname` of a DeliveryPool.
+    /// The pool's name: `spec.hostname` of an EdgePool or `spec.egress.hostname` of a DeliveryPool.
     pub pool: Option<&'a str>,
-    /// Of its process: `--hostname` or `POSTROAD_HOSTNAME`.
+    /// The process's name: `--hostname` or `POSTROAD_HOSTNAME`.
     pub process: Option<&'a str>,
-    /// Of its cluster: `spec.hostname` of the RelayCluster.
+    /// The RelayCluster's `spec.hostname`.
     pub cluster: Option<&'a str>,
-    /// Of its machine, as the system says.
+    /// The machine's system hostname.
     pub machine: Option<&'a str>,
 }
 
-/// What a node calls itself.
+/// A node's effective hostname.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hostname<'a> {
     /// Lower-case A-labels.
     pub name: &'a str,
-    /// Other hosts may know the name: it can be said in EHLO, and mail can come from it.
+    /// The name is fully qualified, so it can be used in EHLO and as a sender domain.
     pub qualified: bool,
 }
 
 impl<'a> HostnameCandidates<'a> {
-    /// The first name that other hosts may know, else the first of all.
+    /// Returns the first qualified name, or else the first name.
     pub fn decide(self) -> Hostname<'a> {
         let HostnameCandidates {
             pool,
@@ -43,8 +43,8 @@ impl<'a> HostnameCandidates<'a> {
             cluster,
             machine,
         } = self;
-        // A pool may well be one for the inside, and is named so on purpose. Where it has no name, the operator gives its nodes that
-        // of their Service by flag.
+        // An internal pool may have a cluster-local name on purpose. If a pool has no name, the
+        // operator passes its Service's name as a flag.
         let pool = pool.map(|name| {
             (
                 name,
@@ -71,7 +71,7 @@ impl<'a> HostnameCandidates<'a> {
     }
 }
 
-/// The name has a dot, and an ending that is known outside.
+/// Returns true if the name has a dot and no local-only suffix.
 fn is_qualified(name: &str) -> bool {
     name.contains('.') && !has_suffix(name, &LOCAL_SUFFIXES)
 }
@@ -84,17 +84,17 @@ fn has_suffix(name: &str, endings: &[&str]) -> bool {
     endings.iter().any(ends)
 }
 
-/// What a process knows of its name before anything is declared.
+/// The hostnames that a process knows before any config arrives.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProcessName {
     /// `--hostname` or `POSTROAD_HOSTNAME`.
     pub given: Option<Arc<str>>,
-    /// The machine's.
+    /// The machine's system hostname.
     pub machine: Option<Arc<str>>,
 }
 
 impl ProcessName {
-    /// Of a process that was told its name.
+    /// Creates a value with an explicitly given name.
     pub fn explicit(name: &str) -> ProcessName {
         ProcessName {
             given: Some(name.into()),
@@ -102,17 +102,17 @@ impl ProcessName {
         }
     }
 
-    /// What a node at the edge calls itself.
+    /// Returns the effective hostname of an edge node.
     pub fn at_edge<'a>(&'a self, catalog: Option<&'a Catalog>) -> Hostname<'a> {
         self.with(catalog, catalog.and_then(Catalog::edge_hostname))
     }
 
-    /// What a delivery node calls itself.
+    /// Returns the effective hostname of a delivery node.
     pub fn at_delivery<'a>(&'a self, catalog: Option<&'a Catalog>) -> Hostname<'a> {
         self.with(catalog, catalog.and_then(Catalog::delivery_hostname))
     }
 
-    /// What a queue node calls itself: its pools have no name of their own.
+    /// Returns the effective hostname of a queue node. Queue pools have no hostname setting.
     pub fn at_queue<'a>(&'a self, catalog: Option<&'a Catalog>) -> Hostname<'a> {
         self.with(catalog, None)
     }
@@ -128,10 +128,10 @@ impl ProcessName {
     }
 }
 
-/// A host name as people write it, in lower-case A-labels; `None`: nothing is written.
+/// Normalizes a hostname to lowercase A-labels. Returns `None` for blank input.
 ///
 /// # Errors
-/// What is wrong with it, and what to write instead.
+/// Returns a message that explains the problem and the expected format.
 pub fn parse_hostname(text: &str) -> Result<Option<String>, String> {
     let name = text.trim();
     let name = name.strip_suffix(['.', '。']).unwrap_or(name);
@@ -188,7 +188,7 @@ mod tests {
             let mut names = all;
             names[..n].fill(None);
             assert_eq!(decide(names), (expected.unwrap().to_owned(), true));
-            // What nobody else knows stands in nobody's way.
+            // Unqualified names are skipped.
             names[..n].fill(Some("15b0717dc4c2"));
             assert_eq!(decide(names), (expected.unwrap().to_owned(), true));
         }
@@ -208,7 +208,7 @@ mod tests {
             assert_eq!(decide([None, None, None, Some(name)]), (name.into(), false));
         }
         assert_eq!(decide([None; 4]), ("localhost".into(), false));
-        // It is a guess where the machine has it, and none where a person wrote it.
+        // A private suffix is qualified only if configured explicitly.
         let private = Some("mail.corp.internal");
         assert!(!decide([None, None, None, private]).1);
         assert!(decide([None, private, None, None]).1);

@@ -1,4 +1,4 @@
-//! The names that a configuration gives to mail, for warnings about commands and settings that can
+//! The tenants, classes and hosts in a configuration, used to warn about commands and settings that
 //! match nothing.
 
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ pub struct KnownNames {
     pub classes: BTreeSet<String>,
     /// Smart hosts and targets that can be the first choice for some mail.
     pub first_hosts: BTreeSet<String>,
-    /// Smart hosts and targets that stand in for an earlier one of their list.
+    /// Smart hosts and targets that are fallbacks for an earlier entry in their list.
     pub standby_hosts: BTreeSet<String>,
 }
 

@@ -1,5 +1,5 @@
-//! Values to types, as people write them: the type says whether `Off` is a word, `"25"` a number or `maxseconds` a field. What
-//! cannot be meant is an error with its field, its line and what to write.
+//! A lenient YAML deserializer. The target type decides whether `Off` is a string, `"25"` a number
+//! or `maxseconds` a field name. Errors give the field, the line and the expected value.
 
 use std::fmt::Display;
 
@@ -8,19 +8,19 @@ use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, IntoDeser
 
 use crate::node::{Node, ScalarValue, Value, is_same_word};
 
-/// Words for yes and no, in any letter case (YAML 1.1 has them all).
+/// Case-insensitive words for true and false, all valid in YAML 1.1.
 const YES: [&str; 4] = ["true", "yes", "on", "y"];
 const NO: [&str; 4] = ["false", "no", "off", "n"];
-/// What fields that are no booleans call the two: programs that fill in templates write `false` for `Off`.
+/// Enum variants that a boolean maps to, since template tools write `false` for `Off`.
 const ON_WORDS: [&str; 2] = ["On", "Enabled"];
 const OFF_WORDS: [&str; 2] = ["Off", "Disabled"];
 
 /// Typographic quotation marks.
 const QUOTES: &[char] = &['“', '”', '„', '‟', '‘', '’', '‚', '‛', '«', '»'];
 
-/// A field into which people write a password: what stands there is not repeated.
+/// A field that users may put a password in by mistake, so errors must not quote its value.
 const VERIFIERS: &str = "verifiers";
-/// What people call a password, in letters alone.
+/// Common field names for a password, in lowercase letters only.
 const PASSWORDS: [&str; 6] = [
     "password",
     "passwd",
@@ -30,12 +30,12 @@ const PASSWORDS: [&str; 6] = [
     "previouspassword",
 ];
 
-/// A value that its field cannot take.
+/// A value that is invalid for its field.
 #[derive(Debug)]
 pub(crate) struct Wrong {
-    /// As `inbound.targets[0].port`; empty: the whole.
+    /// The field's path, such as `inbound.targets[0].port`. Empty for the root.
     pub field: String,
-    /// What is wrong and what to write.
+    /// The error and how to fix it.
     pub text: String,
 }
 
@@ -47,7 +47,7 @@ impl Wrong {
         }
     }
 
-    /// A field that is there again, perhaps in another spelling.
+    /// Creates the error for a duplicate field, possibly spelled differently.
     pub fn duplicate(field: &str) -> Wrong {
         Wrong::new("stands here twice; keep one of them").with_parent(field)
     }
@@ -80,15 +80,15 @@ impl de::Error for Wrong {
     }
 }
 
-/// A typed value.
+/// Deserializes a typed value from a YAML node.
 pub(crate) fn read<T: DeserializeOwned>(node: &Node) -> Result<T, Wrong> {
     T::deserialize(Reader(node))
 }
 
-/// The name of a field that a key means.
+/// Resolves a key to one of `fields`, ignoring case and punctuation.
 ///
 /// # Errors
-/// There is none; all are named.
+/// Fails for an unknown field, listing the valid ones.
 pub(crate) fn resolve_field(key: &str, fields: &[&'static str]) -> Result<&'static str, Wrong> {
     let exact = fields.iter().find(|field| **field == key);
     let found = exact.or_else(|| fields.iter().find(|field| is_same_word(field, key)));
@@ -110,7 +110,7 @@ fn fields_here(fields: &[&'static str]) -> String {
     format!("fields here are {}", fields.join(", "))
 }
 
-/// `a, b or c`.
+/// Formats words as `a, b or c`.
 fn one_of(words: &[&str]) -> String {
     match words {
         [] => String::new(),
@@ -123,8 +123,8 @@ fn one_of(words: &[&str]) -> String {
 struct Reader<'n>(&'n Node);
 
 impl<'n> Reader<'n> {
-    /// The word that stands here, without the blanks around it, and without quotation marks that an editor turned into
-    /// typographic ones: YAML takes those for a part of the word.
+    /// Returns the scalar without surrounding whitespace or typographic quotes, which YAML treats
+    /// as part of the value.
     fn scalar(self, expected: &str) -> Result<&'n str, Wrong> {
         match &self.0.value {
             Value::Plain { raw: spelt, .. } => Ok(spelt),
@@ -154,7 +154,7 @@ impl<'n> Reader<'n> {
                 parsed: ScalarValue::Unsigned(value),
                 ..
             } => Some(i128::from(*value)),
-            // `25.0`, as programs write whole numbers that they hold as floating point.
+            // Some programs write integers as floats, such as `25.0`.
             Value::Plain {
                 parsed: ScalarValue::Float(value),
                 ..
@@ -177,7 +177,7 @@ macro_rules! numbers {
 impl<'de> Deserializer<'de> for Reader<'_> {
     type Error = Wrong;
 
-    /// What goes on to others as it is, such as a pod's template.
+    /// Used for values that are passed through unchanged, such as a pod template.
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
         match &self.0.value {
             Value::Null => visitor.visit_unit(),
@@ -318,7 +318,7 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
 
 struct Fields<'n> {
     rest: &'n [(String, Node)],
-    /// Of a type; `None`: any.
+    /// The struct's field names, or `None` for a map with arbitrary keys.
     known: Option<&'static [&'static str]>,
     value: Option<(&'n str, &'n Node)>,
 }
@@ -336,7 +336,7 @@ impl<'de> de::MapAccess<'de> for Fields<'_> {
                 Some(known) => resolve_field(key, known)?,
                 None => key.as_str(),
             };
-            // A field with nothing behind it has its default, as an API server sees it.
+            // A null field takes its default, as on an API server.
             if self.known.is_some() && matches!(node.value, Value::Null) {
                 continue;
             }

@@ -1,4 +1,4 @@
-//! What the kinds are called: in full, in plural and in short, as kubectl takes them.
+//! The full, plural and short names of each resource kind, as kubectl accepts them.
 
 use crate::node::is_same_word;
 
@@ -9,7 +9,7 @@ pub struct KindNames {
     pub kind: &'static str,
     /// As in the API's paths.
     pub plural: &'static str,
-    /// For people in a hurry.
+    /// The short name for kubectl.
     pub short: &'static str,
 }
 
@@ -33,7 +33,7 @@ const fn names(kind: &'static str, plural: &'static str, short: &'static str) ->
     }
 }
 
-/// The kind that is called so, in any letter case.
+/// Looks up a kind by any of its names, ignoring case.
 pub fn kind_named(text: &str) -> Option<&'static str> {
     let is = |name: &str| is_same_word(name, text);
     let found = KINDS

@@ -1,21 +1,22 @@
-//! A YAML document as it was written: each value with its line, and each word as it was spelt.
+//! A YAML tree that keeps each value's line number and original spelling.
 //!
-//! What `Off`, `0123` or `1.10` means is for the field to say that it is written in, so nothing is made of them here.
+//! Scalars such as `Off`, `0123` or `1.10` are not interpreted here, since their meaning depends on
+//! the target field.
 
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::Spanned;
 
-/// Behind the name of a field that is there twice.
+/// Advice that the YAML library appends to duplicate key errors. It is removed for users.
 const DUPLICATE_KEY_ADVICE: &str = ", set DuplicateKeyPolicy in Options if acceptable";
-/// Events around a document that its text has no octets for.
+/// Allowance for parser events that correspond to no input bytes.
 const EXTRA_EVENTS: usize = 16;
 
-/// Characters of a value that an error quotes.
+/// Maximum characters of a value quoted in an error.
 const SHOWN_CHARACTERS: usize = 80;
 
-/// A value and its place.
+/// A YAML value and its line number.
 #[derive(Clone, Debug)]
 pub(crate) struct Node {
     /// Line of the file, from 1; 0: not known.
@@ -26,7 +27,7 @@ pub(crate) struct Node {
 #[derive(Clone, Debug)]
 pub(crate) enum Value {
     Null,
-    /// Without quotes, and a number or a boolean to YAML.
+    /// An unquoted scalar that YAML reads as a number or boolean.
     Plain {
         raw: String,
         parsed: ScalarValue,
@@ -36,7 +37,7 @@ pub(crate) enum Value {
     Map(Vec<(String, Node)>),
 }
 
-/// What YAML makes of a word without quotes.
+/// YAML's interpretation of an unquoted scalar.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ScalarValue {
     Bool(bool),
@@ -46,18 +47,18 @@ pub(crate) enum ScalarValue {
 }
 
 impl Node {
-    /// One document of a file, with so many lines of the file before it.
+    /// Parses one YAML document that starts after `line_offset` lines of its file.
     ///
     /// # Errors
-    /// It is not YAML: the line, and why.
+    /// Returns the line and message of a syntax error.
     pub fn parse(text: &str, line_offset: u64) -> Result<Node, (u64, String)> {
-        // The size of the file bounds a document; a list of a hundred thousand resources is one.
+        // Limit a document only by its size, since one list may hold a hundred thousand resources.
         let budget = serde_saphyr::budget! {
             max_events: text.len().saturating_mul(2).saturating_add(EXTRA_EVENTS),
             max_nodes: text.len().saturating_add(EXTRA_EVENTS),
         };
         let options = serde_saphyr::options! {
-            // `on` and `yes` are words: a field that is on or off takes them too.
+            // Keep `on` and `yes` as strings. Boolean fields accept them later.
             strict_booleans: true,
             with_snippet: false,
             budget: budget
@@ -68,12 +69,12 @@ impl Node {
                 let line = error.location().map_or(0, |at| at.line() + line_offset);
                 let describe = serde_saphyr::render_options! { line_offset: line_offset };
                 let text = error.render_with_options(describe);
-                // What the library says to programmers.
+                // Remove advice meant for programmers.
                 (line, text.replace(DUPLICATE_KEY_ADVICE, ""))
             })
     }
 
-    /// A group of fields without any.
+    /// Returns an empty map.
     pub fn empty(line: u64) -> Node {
         let value = Value::Map(Vec::new());
         Node { line, value }
@@ -90,7 +91,8 @@ impl Node {
         }
     }
 
-    /// The line of a field, as `spec.outbound.networks[0]`; of what is nearest above it where it is not written.
+    /// Returns the line of a field such as `spec.outbound.networks[0]`, or of its nearest existing
+    /// ancestor.
     pub fn line_of(&self, path: &str) -> u64 {
         let mut at = self;
         let parts = path
@@ -109,7 +111,7 @@ impl Node {
         at.line
     }
 
-    /// For errors: what stands there.
+    /// Describes the value for an error message.
     pub fn describe(&self) -> String {
         match &self.value {
             Value::Null => "nothing".into(),
@@ -124,12 +126,14 @@ impl Node {
     }
 }
 
-/// The same but for letter case, width, and what is no letter: `max_seconds` is `maxSeconds`.
+/// Compares names ignoring case, character width and punctuation: `max_seconds` equals
+/// `maxSeconds`.
 pub(crate) fn is_same_word(a: &str, b: &str) -> bool {
     a == b || letters(a).eq(letters(b))
 }
 
-/// Small letters and digits of a word. East Asian keyboards also type ASCII in the width of their own letters.
+/// Returns a word's letters and digits in lowercase, with full-width forms from East Asian
+/// keyboards mapped to ASCII.
 pub(crate) fn letters(text: &str) -> impl Iterator<Item = char> {
     let narrow = |c: char| match c {
         '\u{ff01}'..='\u{ff5e}' => char::from_u32(c as u32 - 0xfee0).unwrap_or(c),
@@ -161,7 +165,7 @@ fn node(found: Spanned<Content>, text: &str, line_offset: u64) -> Node {
             let fields = fields.into_iter();
             let fields = fields.map(|(key, field)| {
                 let mut field = node(field, text, line_offset);
-                // A field is where its name is, also when what it holds begins below.
+                // A field's line is that of its key, even if its value starts on a later line.
                 match key.referenced.line() {
                     0 => {}
                     line => field.line = line + line_offset,

@@ -1,9 +1,10 @@
-//! Who owns a name: which claims to domains count, and why the others do not.
+//! Decides which RelayDomains' claims to domains are accepted.
 //!
-//! Without this a tenant that declares `gmail.com` inbound would take every other tenant's mail to it. A claim counts when
-//! its namespace is admitted, when the domain's owner agreed where that is asked for, when no other claim that passed these
-//! two is older, and when its networks lie inside the cluster's. A claim that fails by what it says of itself still holds
-//! its name: a mistake of its owner's must not hand the domain to somebody else.
+//! Without this, a tenant that declares `gmail.com` inbound would receive every other tenant's mail
+//! to it. A claim is accepted if its namespace is allowed, ownership is proven where required, no
+//! older claim passes those two checks, and its networks lie inside the cluster's. A claim rejected
+//! for its own invalid settings still reserves the domain, so that a mistake cannot hand it to
+//! another tenant.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -16,70 +17,70 @@ use crate::return_path;
 use crate::validate::{parse_address, parse_network};
 use crate::wildcard::{EVERY_DOMAIN, apex, owning_declarations, parse_declared};
 
-/// The label in front of a domain where its owner agrees to a claim.
+/// The DNS label of the TXT record that proves domain ownership.
 pub const CHALLENGE_LABEL: &str = "_postroad-challenge";
-/// The label that every namespace of Kubernetes has: its name.
+/// The label that Kubernetes sets to each namespace's name.
 pub const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
-/// A cluster as claims see it.
+/// The RelayCluster settings that domain claims are checked against.
 #[derive(Clone, Copy, Debug)]
 pub struct Cluster<'a> {
-    /// Its namespace.
+    /// The RelayCluster's namespace.
     pub namespace: &'a str,
-    /// Who may declare what.
+    /// The RelayCluster's access rules.
     pub access: &'a Access,
 }
 
 /// A RelayDomain that refers to the cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct DomainClaim<'a> {
-    /// Its namespace.
+    /// The RelayDomain's namespace.
     pub namespace: &'a str,
-    /// Its name.
+    /// The RelayDomain's name.
     pub name: &'a str,
     /// `metadata.creationTimestamp`, seconds since 1970.
     pub created: i64,
-    /// Labels of its namespace.
+    /// Labels of the RelayDomain's namespace.
     pub labels: &'a BTreeMap<String, String>,
-    /// What it says.
+    /// The RelayDomain's spec.
     pub spec: &'a RelayDomainSpec,
-    /// The TXT record of [`challenge`] was seen. Time-outs do not change what was seen before.
+    /// The TXT record from [`challenge`] was found. A DNS timeout keeps the previous value.
     pub proven: bool,
 }
 
-/// Why a claim does not count: reason and text of the condition `AcceptanceInfo`.
+/// Why a claim is rejected. Provides the reason and message of the `AcceptanceInfo` condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Its namespace is not admitted.
+    /// The claim's namespace is not allowed.
     NamespaceNotAllowed {
-        /// Which.
+        /// The claim's namespace.
         namespace: String,
     },
-    /// The domain's owner did not agree.
+    /// Ownership of the domain is not proven.
     OwnershipNotVerified {
         /// The domain.
         domain: String,
     },
-    /// Every domain is for the cluster's own namespace to declare.
+    /// Only the cluster's own namespace may declare `*`.
     EveryDomain {
-        /// Which asks.
+        /// The claim's namespace.
         namespace: String,
     },
     /// Another claim is older.
     DomainConflict {
         /// The domain.
         domain: String,
-        /// `namespace/name` of the one that counts; a tenant may not be allowed to know more.
+        /// `namespace/name` of the winning claim. A tenant may not be allowed to know more.
         holder: String,
     },
     /// A network lies outside the cluster's.
     NetworkNotAllowed {
-        /// Which.
+        /// The rejected network.
         network: String,
         /// Its position in `spec.outbound.networks`.
         position: usize,
     },
-    /// The domain is none.
+    /// The domain name or a related field is invalid.
     Invalid {
         /// What is wrong.
         text: String,
@@ -100,7 +101,8 @@ impl Refusal {
         }
     }
 
-    /// The claim still holds its name: what is to be mended is the owner's, and no wildcard may reach there meanwhile.
+    /// Returns true if the rejected claim still reserves its domain, so that no wildcard covers it
+    /// while the owner fixes the error.
     pub fn reserves_domain(&self) -> bool {
         matches!(
             self,
@@ -108,7 +110,7 @@ impl Refusal {
         )
     }
 
-    /// The field that it is about.
+    /// Returns the path of the offending field.
     pub fn field(&self) -> String {
         match self {
             Refusal::NamespaceNotAllowed { .. } => "metadata.namespace".into(),
@@ -157,14 +159,14 @@ impl std::fmt::Display for Refusal {
     }
 }
 
-/// The TXT record at `_postroad-challenge.<domain>` by which a domain's owner agrees to the claim of a namespace. It agrees to
-/// the domain and to all below it alike.
+/// Returns the TXT value at `_postroad-challenge.<domain>` that proves a namespace's ownership. The
+/// same value covers the domain and its wildcard.
 pub fn challenge(cluster_id: &[u8; 16], namespace: &str, domain: &str) -> String {
     let mut bytes = cluster_id.to_vec();
     // Neither names nor domains have a NUL.
     bytes.extend_from_slice(format!("{namespace}\0{}", apex(domain)).as_bytes());
     let hash = sha256(&bytes);
-    // 128 bits are enough for what nobody gains by guessing.
+    // 128 bits suffice, since guessing the value gains nothing.
     let hex: String = hash[..16]
         .iter()
         .map(|byte| format!("{byte:02x}"))
@@ -172,7 +174,7 @@ pub fn challenge(cluster_id: &[u8; 16], namespace: &str, domain: &str) -> String
     format!("postroad-challenge={hex}")
 }
 
-/// The namespace's RelayDomains count.
+/// Returns true if the namespace may declare domains in this cluster.
 pub fn admits(cluster: Cluster<'_>, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
     let allowed = &cluster.access.allowed_namespaces;
     namespace == cluster.namespace
@@ -186,8 +188,8 @@ pub fn admits(cluster: Cluster<'_>, namespace: &str, labels: &BTreeMap<String, S
         }
 }
 
-/// Judges all claims to domains of one cluster; the answers are in their order. Whatever order they come in, the same
-/// claims count.
+/// Evaluates all domain claims of a cluster and returns the results in input order. The outcome
+/// does not depend on that order.
 pub fn resolve_domain_claims(
     cluster: Cluster<'_>,
     claims: &[DomainClaim<'_>],
@@ -200,7 +202,7 @@ pub fn resolve_domain_claims(
     let age = |n: usize| (claims[n].created, claims[n].namespace, claims[n].name);
     let mut holders: HashMap<&str, usize> = HashMap::new();
     let mut overruled: HashMap<usize, usize> = HashMap::new();
-    // Wildcards after the domains that they are below.
+    // Process wildcards after their parent domains.
     for wildcards in [false, true] {
         for (n, domain) in eligible.iter().enumerate() {
             let Some(domain) = domain.as_deref().ok() else {
@@ -209,7 +211,8 @@ pub fn resolve_domain_claims(
             if domain.starts_with("*.") != wildcards {
                 continue;
             }
-            // What is below a domain is its holder's, unless another namespace was there first.
+            // A wildcard belongs to its parent domain's holder, unless another namespace claimed it
+            // first.
             let above = holders.get(apex(domain)).copied().filter(|&other| {
                 wildcards && claims[other].namespace != claims[n].namespace && age(other) < age(n)
             });
@@ -241,7 +244,8 @@ pub fn resolve_domain_claims(
                 .next()
                 .map_or(Ok(()), Err),
         }?;
-        // Only an older claim counts here, or any tenant could get this one refused. Delivery nodes check all.
+        // Only an older claim counts here, or any tenant could get this one refused. Delivery nodes
+        // check all.
         let is_foreign = |declared: &str| {
             let holder = *holders.get(declared)?;
             Some(claims[holder].namespace != claims[n].namespace && age(holder) < age(n))
@@ -262,8 +266,9 @@ pub fn resolve_domain_claims(
     eligible.iter().enumerate().map(answer).collect()
 }
 
-/// The field and the error of a smart host whose `sender` is in another tenant's domain.
-/// `is_foreign` says that of a declaration, or gives `None` if nobody has declared it.
+/// Returns the field and error for a smart host whose `sender` is in another tenant's domain.
+/// `is_foreign` tells whether a declared domain is another tenant's, or returns `None` if it is
+/// undeclared.
 pub(crate) fn foreign_sender(
     spec: &RelayDomainSpec,
     is_foreign: impl Fn(&str) -> Option<bool>,
@@ -281,7 +286,7 @@ pub(crate) fn foreign_sender(
     })
 }
 
-/// The domain, when the claim may compete for it.
+/// Returns the claim's domain if the claim is eligible to compete for it.
 fn check_eligibility(
     cluster: Cluster<'_>,
     claim: &DomainClaim<'_>,
@@ -297,14 +302,15 @@ fn check_eligibility(
         let namespace = claim.namespace.into();
         return Err(Refusal::EveryDomain { namespace });
     }
-    // Nobody owns every domain, and who runs the cluster need not ask.
+    // `*` has no owner, and only the cluster's administrator can declare it.
     match proof_required && !claim.proven && !every {
         true => Err(Refusal::OwnershipNotVerified { domain }),
         false => Ok(domain),
     }
 }
 
-/// The networks that do not lie inside the bound. What is no network at all is refused where it is compiled.
+/// Returns a rejection for each network outside `bound`. Invalid networks are reported during
+/// compilation.
 pub(crate) fn disallowed_networks(spec: &RelayDomainSpec, bound: &[IpNet]) -> Vec<Refusal> {
     let networks = spec.outbound.iter().flat_map(|outbound| &outbound.networks);
     let out = |text: &str| {

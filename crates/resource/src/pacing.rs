@@ -1,7 +1,6 @@
-//! The pace of delivery: mailbox providers with their limits, the shares of tenants, and what replies ask for.
-//!
-//! `pacing/providers.yaml` has the built-in providers and rules. A RelayCluster's document holds only what it changes of them, so a
-//! node applies it to those of its own program.
+//! Delivery pacing: mailbox provider limits, tenant shares and reply rules.
+//! \n`pacing/providers.yaml` has the built-in providers and rules. A RelayCluster's document holds
+//! only overrides, which each node applies to its own built-in data.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -28,20 +27,21 @@ static BUILT_IN: LazyLock<Pacing> = LazyLock::new(|| {
 /// A receiver that hosts the mail of many domains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MailboxProvider {
-    /// Its name, like `gmail`.
+    /// The provider's name, like `gmail`.
     pub name: Arc<str>,
     /// Suffixes of its MX hosts, lower-case A-labels.
     pub mx: Vec<Arc<str>>,
-    /// What it gets from all delivery nodes together.
+    /// Limits for the provider across all delivery nodes.
     pub limits: SharedLimits,
     /// Messages before a connection is closed; `None`: as the pool says.
     pub messages_per_connection: Option<u32>,
-    /// The RelayCluster wrote at least one of `limits`, if only as 0.
+    /// The RelayCluster sets at least one of `limits`, even if to 0.
     pub limits_declared: bool,
 }
 
 impl MailboxProvider {
-    /// `host` (lower case, no final dot) ends in one of its suffixes. Another provider may have a longer one: [`Pacing::provider_of`].
+    /// Returns true if `host` (lowercase, no trailing dot) ends in one of the provider's suffixes.
+    /// Another provider may have a longer match: see [`Pacing::provider_of`].
     pub fn has_host(&self, host: &str) -> bool {
         suffixes_of(host).any(|suffix| self.mx.iter().any(|own| **own == *suffix))
     }
@@ -50,9 +50,9 @@ impl MailboxProvider {
 /// A tenant's share of delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TenantPacing {
-    /// Its share while several tenants wait; at least 1.
+    /// The tenant's weight when several tenants are waiting. At least 1.
     pub weight: u32,
-    /// Limits of its mail to all next hops together.
+    /// Limits on the tenant's mail across all next hops.
     pub limits: SharedLimits,
 }
 
@@ -69,7 +69,8 @@ impl Default for TenantPacing {
 #[derive(Clone, Debug, Default)]
 pub struct EchoedNames(Vec<String>);
 
-/// The providers, tenants and reply rules in force. The default has the built-in ones. It is cheap to clone.
+/// The providers, tenants and reply rules in force. The default has the built-in ones. It is cheap
+/// to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pacing {
     providers: Arc<BTreeMap<Arc<str>, Arc<MailboxProvider>>>,
@@ -85,7 +86,8 @@ impl Default for Pacing {
 }
 
 impl Pacing {
-    /// The provider of an MX host (lower case, no final dot): the one with the longest suffix that matches.
+    /// The provider of an MX host (lower case, no final dot): the one with the longest suffix that
+    /// matches.
     pub fn provider_of(&self, host: &str) -> Option<&Arc<MailboxProvider>> {
         suffixes_of(host).find_map(|suffix| self.by_suffix.get(suffix))
     }
@@ -110,8 +112,9 @@ impl Pacing {
         self.tenants.iter().map(|(name, one)| (&**name, *one))
     }
 
-    /// The first rule that a reply matches; only 4xx and 5xx match any. `provider`: the name of the next hop's, if it has a known one.
-    /// The first 4 KiB of `text` are searched, without addresses, host names and URLs.
+    /// Returns the first rule that matches a 4xx or 5xx reply. `provider` is the next hop's
+    /// provider, if known. Searches the first 4 KiB of `text`, excluding addresses, host names and
+    /// URLs.
     pub fn rule(
         &self,
         provider: Option<&str>,
@@ -168,16 +171,16 @@ impl Pacing {
         &self.rules
     }
 
-    /// The built-in providers and rules with a RelayCluster's changes.
+    /// Applies a RelayCluster's overrides to the built-in providers and rules.
     ///
     /// # Errors
-    /// A rule cannot be used, and why.
+    /// Fails if a rule is invalid.
     pub(crate) fn from_body(body: &PacingBody) -> Result<Pacing, String> {
         BUILT_IN.with_overrides(body, false)
     }
 
-    /// These providers and rules with those of `body`. The program that wrote it may have other built-in providers, so neither a name
-    /// that is unknown here nor a suffix that is taken here is an error: the first matches no host, and the second changes its owner.
+    /// Applies the overrides in `body`. Its writer may have different built-in providers, so an
+    /// unknown provider just matches no host, and a suffix that is already taken changes owner.
     fn with_overrides(&self, body: &PacingBody, built_in: bool) -> Result<Pacing, String> {
         let mut providers = BTreeMap::clone(&self.providers);
         for one in &body.providers {
@@ -218,7 +221,7 @@ impl Pacing {
     }
 }
 
-/// A provider with the fields that `body` has, and otherwise those of `known`.
+/// Returns `known` with the fields set in `body` overridden.
 fn merge_provider(
     known: Option<&Arc<MailboxProvider>>,
     body: &ProviderBody,
@@ -240,7 +243,7 @@ fn merge_provider(
     }
 }
 
-/// A host name, and then each domain above it.
+/// Returns a host name followed by each of its parent domains.
 fn suffixes_of(host: &str) -> impl Iterator<Item = &str> {
     let above = host.match_indices('.').map(move |(at, _)| &host[at + 1..]);
     std::iter::once(host).chain(above)

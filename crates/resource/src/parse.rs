@@ -1,4 +1,4 @@
-//! Texts to documents: one YAML document, one resource.
+//! Parses YAML files into resources, one per YAML document.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -18,10 +18,11 @@ use crate::names::kind_named;
 use crate::node::{Node, Value, is_same_word, letters};
 use crate::validate::parse_label;
 
-/// Octets of one file: far above what a person writes, far below what hurts a node.
+/// Maximum file size in bytes: far above hand-written files, and far below what would strain a
+/// node.
 pub(crate) const FILE_BYTES_MAX: usize = 16 << 20;
 
-/// A resource with the place that it came from.
+/// A parsed resource and its source location.
 #[derive(Debug)]
 pub(crate) struct Document {
     pub place: SourceLocation,
@@ -31,7 +32,7 @@ pub(crate) struct Document {
 }
 
 impl Document {
-    /// What its document is called.
+    /// Returns the resource's namespace and name.
     pub fn named(&self) -> ResourceId<'_> {
         ResourceId {
             namespace: &self.tenant,
@@ -41,22 +42,22 @@ impl Document {
     }
 }
 
-/// Where a resource was declared: the beginning of every error text.
+/// A resource's source location, which prefixes every error message.
 #[derive(Clone, Debug)]
 pub(crate) struct SourceLocation {
     pub file: String,
     pub document: usize,
-    /// Where it begins; 0: not known.
+    /// First line of the resource, or 0 if unknown.
     pub line: u64,
     /// `Kind namespace/name`
     pub resource: Option<String>,
-    /// As it was written.
+    /// The resource's YAML tree.
     pub node: Option<Arc<Node>>,
 }
 
 impl SourceLocation {
     pub fn problem(&self, field: impl Into<String>, text: impl Into<String>) -> Problem {
-        // What is not understood is quoted, and may be a key in the wrong place.
+        // Errors quote invalid input, which may be a misplaced private key.
         let hidden = |text: String| keys::redact_keys(&text).into_owned();
         let field = field.into();
         let line = self.node.as_ref().map(|node| node.line_of(&field));
@@ -70,12 +71,12 @@ impl SourceLocation {
         }
     }
 
-    /// For people: where to look.
+    /// Formats the file and line.
     pub fn at(&self) -> String {
         format!("{}, line {}", self.file, self.line)
     }
 
-    /// A field that is written with nothing behind it.
+    /// Returns true if the field is present with a null value.
     pub fn is_left_empty(&self, path: &[&str]) -> bool {
         let mut at = self.node.as_deref();
         for part in path {
@@ -84,7 +85,7 @@ impl SourceLocation {
         at.is_some_and(|node| matches!(node.value, Value::Null))
     }
 
-    /// The field stands in the document, with whatever value.
+    /// Returns true if the field is present, with any value.
     pub fn is_present(&self, path: &[&str]) -> bool {
         let mut parts = path.iter();
         let root = self.node.as_deref();
@@ -104,7 +105,7 @@ pub(crate) enum Resource {
 }
 
 impl Resource {
-    /// Its kind.
+    /// Returns the kind's name.
     pub fn kind(&self) -> &'static str {
         match self {
             Resource::RelayDomain(_) => "RelayDomain",
@@ -129,10 +130,10 @@ pub struct Metadata {
     pub namespace: Option<String>,
 }
 
-/// What all kinds share. `status` is what an operator wrote; it comes along with `kubectl get -o yaml`.
+/// Top-level fields of every kind. `status` is allowed because `kubectl get -o yaml` includes it.
 const ENVELOPE: [&str; 5] = ["apiVersion", "kind", "metadata", "spec", "status"];
 
-/// The documents of one file. Faults go to `problems`; the other documents are still read.
+/// Parses all resources in a file. Errors go to `problems` and do not stop the other documents.
 pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) -> Vec<Document> {
     let place = |document, line, node| SourceLocation {
         file: file.into(),
@@ -160,7 +161,7 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
                 continue;
             }
         };
-        // Searches the whole document, which may be a list of many wrong resources.
+        // Computed once, since it scans the whole document, which may list many invalid resources.
         let lookalike = LazyCell::new(|| hint::lookalike(part.text, part.line_offset));
         for node in flatten_list(root) {
             if matches!(node.value, Value::Null) {
@@ -185,7 +186,7 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
     found
 }
 
-/// Whether a file declares anything, be it wrong: more than blanks, comments, markers and empty lists.
+/// Returns true if a file contains only whitespace, comments, document markers and empty lists.
 pub fn declares_nothing(text: &str) -> bool {
     let is_null = |node: &Node| matches!(node.value, Value::Null);
     let is_empty = |part: &Part<'_>| {
@@ -204,7 +205,7 @@ pub fn declares_account(text: &str, namespace: &str, name: &str) -> bool {
     })
 }
 
-/// The items of a `kind: List`, as kubectl writes several objects; else the document itself.
+/// Returns the items of a `kind: List`, as kubectl writes it, or else the document itself.
 fn flatten_list(mut root: Node) -> Vec<Node> {
     let kind = match root.field("kind").map(|kind| &kind.value) {
         Some(Value::Text(kind)) => letters(kind).collect::<String>(),
@@ -222,15 +223,15 @@ fn flatten_list(mut root: Node) -> Vec<Node> {
     }
 }
 
-/// A document of a file.
+/// One YAML document in a file.
 struct Part<'t> {
     text: &'t str,
-    /// Lines of the file before it.
+    /// Number of lines before the document.
     line_offset: u64,
 }
 
-/// Cuts at document markers (YAML 1.2 section 9.1.2: `---` and `...` at the start of a line are nothing else), without what says
-/// nothing.
+/// Splits a file at the document markers `---` and `...` (YAML 1.2 section 9.1.2), dropping empty
+/// documents.
 fn split(text: &str) -> Vec<Part<'_>> {
     let mut parts = Vec::new();
     let (mut at, mut begin, mut line_offset) = (0, 0, 0);
@@ -251,7 +252,7 @@ fn split(text: &str) -> Vec<Part<'_>> {
     parts
 }
 
-/// Blanks, comments, and what is said to the parser alone (`%YAML 1.2`).
+/// Returns true if the text has only whitespace, comments and directives such as `%YAML 1.2`.
 fn is_blank(part: &str) -> bool {
     let says_nothing = |line: &str| {
         let text = line.trim();
@@ -324,7 +325,7 @@ fn parse_document(
     Ok((tenant, name, resource))
 }
 
-/// A field with something behind it.
+/// Returns a field if it is present and not null.
 fn non_null_field<'n>(node: &'n Node, field: &str) -> Option<&'n Node> {
     node.field(field)
         .filter(|found| !matches!(found.value, Value::Null))
@@ -337,8 +338,8 @@ fn required(node: &Node, field: &str, example: &str) -> Result<String, Fault> {
     }
 }
 
-/// A typed spec. A field that its type does not know is an error: it is misspelt, or its function does not exist. `spec:` with
-/// nothing behind it is a spec of defaults.
+/// Deserializes the spec. Unknown fields are errors, being misspelled or unsupported. An empty
+/// `spec:` gives the defaults.
 fn spec<T: DeserializeOwned>(node: &Node) -> Result<T, Fault> {
     let none = Node::empty(node.line);
     read(non_null_field(node, "spec").unwrap_or(&none)).map_err(|wrong| {

@@ -1,27 +1,27 @@
-//! What large providers say of their smart hosts, from their documents unless noted.
+//! Limits and quirks of large providers' smart hosts, from their documentation unless noted.
 //!
-//! A limit that a provider makes for each account, or that none of its documents names, is left out: `limits` has room for it.
+//! Account-specific and undocumented limits are omitted. Users set those in `limits`.
 
 use crate::kind::SmartHostProvider;
 
-/// What is known of a provider.
+/// The known limits and quirks of a smart host provider.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProviderPreset {
-    /// Open connections of one account.
+    /// Maximum open connections per account.
     pub(crate) connections: Option<u32>,
-    /// Messages a minute of one account.
+    /// Maximum messages per minute per account.
     pub(crate) messages_per_minute: Option<u32>,
-    /// Recipients in any 24 hours of one account.
+    /// Maximum recipients in any 24 hours per account.
     pub(crate) recipients_per_day: Option<u32>,
-    /// Recipients of one transaction.
+    /// Maximum recipients per transaction.
     pub(crate) recipients_per_message: Option<u32>,
-    /// It refuses a message with more than one DKIM-Signature field.
+    /// The provider rejects messages with more than one `DKIM-Signature` field.
     pub(crate) single_signature: bool,
-    /// Header fields that it writes itself, whatever stands there: a signature over them is broken on arrival.
+    /// Header fields that the provider overwrites, which would break a signature over them.
     pub(crate) rewrites: &'static [&'static str],
 }
 
-/// Nothing.
+/// A provider with no known limits.
 const UNKNOWN: ProviderPreset = ProviderPreset {
     connections: None,
     messages_per_minute: None,
@@ -32,7 +32,7 @@ const UNKNOWN: ProviderPreset = ProviderPreset {
 };
 
 impl ProviderPreset {
-    /// What its documents say.
+    /// Returns the preset for a provider.
     pub(crate) fn for_provider(provider: SmartHostProvider) -> ProviderPreset {
         match provider {
             // https://learn.microsoft.com/exchange/troubleshoot/send-emails/smtp-submission-improvements
@@ -44,20 +44,21 @@ impl ProviderPreset {
                 recipients_per_message: Some(500),
                 ..UNKNOWN
             },
-            // https://developers.google.com/workspace/gmail/imap/imap-smtp: messages. Each has a recipient at least, so as many recipients
-            // are never too many messages.
+            // `https://developers.google.com/workspace/gmail/imap/imap-smtp` limits messages. Each
+            // has at least one recipient, so the same limit on recipients is safe.
             SmartHostProvider::Gmail => ProviderPreset {
                 recipients_per_day: Some(500),
                 recipients_per_message: Some(100),
                 ..UNKNOWN
             },
-            // https://support.google.com/a/answer/166852: the same, of a paid account.
+            // `https://support.google.com/a/answer/166852`: the message limit of a paid account.
             SmartHostProvider::GoogleWorkspace => ProviderPreset {
                 recipients_per_day: Some(2_000),
                 recipients_per_message: Some(100),
                 ..UNKNOWN
             },
-            // https://support.google.com/a/answer/2956491: messages, and different recipients, of one user.
+            // `https://support.google.com/a/answer/2956491`: messages and distinct recipients per
+            // user.
             SmartHostProvider::GoogleWorkspaceRelay => ProviderPreset {
                 recipients_per_day: Some(10_000),
                 recipients_per_message: Some(100),
@@ -79,7 +80,8 @@ impl ProviderPreset {
                 ],
                 ..UNKNOWN
             },
-            // https://www.twilio.com/docs/sendgrid/for-developers/sending-email/integrating-with-the-smtp-api. What a day has is the plan's.
+            // `https://www.twilio.com/docs/sendgrid/for-developers/sending-email/integrating-with-the-smtp-api`.
+            // The daily limit depends on the plan.
             SmartHostProvider::SendGrid => ProviderPreset {
                 connections: Some(10_000),
                 // The limit of its HTTP API; none is documented for SMTP.

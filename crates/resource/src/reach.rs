@@ -1,4 +1,4 @@
-//! Where a relay for tests may deliver to, so that nobody's customers get its mail.
+//! Recipient restrictions that keep a test relay's mail from reaching real customers.
 
 use std::sync::Arc;
 
@@ -11,25 +11,25 @@ use crate::target::Target;
 /// Starts the first line of a caught message, which tells the inbox server its tenant.
 pub const CAUGHT_TENANT_PREFIX: &str = "X-Postroad-Inbox: ";
 
-/// What becomes of mail to an address.
+/// How mail to an address is handled under the recipient restrictions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecipientDisposition {
-    /// It is delivered.
+    /// The mail is delivered normally.
     Open,
-    /// It goes to this address in the place of its own.
+    /// The mail is redirected to this address.
     Redirected(Arc<str>),
-    /// It goes to [`Catalog::inbox`].
+    /// The mail goes to [`Catalog::inbox`].
     Caught,
-    /// It is returned as undeliverable.
+    /// The mail is bounced.
     Bounce,
 }
 
-/// What a RelayCluster says of it.
+/// A RelayCluster's recipient restrictions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RecipientRestrictions {
-    /// Empty: everybody.
+    /// Allowed recipients. Empty allows all.
     pub only_to: Vec<AddressPattern>,
-    /// Who gets all other mail.
+    /// The address that receives all other mail.
     pub redirect_to: Option<Mailbox>,
     /// The inbox server that gets all other mail.
     pub catch: Option<Target>,
@@ -41,7 +41,7 @@ impl Catalog {
         self.reachable.catch.as_ref()
     }
 
-    /// What becomes of mail to an address (`spec.delivery` of the RelayCluster).
+    /// Returns how mail to `recipient` is handled under the RelayCluster's `spec.delivery`.
     pub fn recipient_disposition(&self, recipient: &Mailbox) -> RecipientDisposition {
         let RecipientRestrictions {
             only_to,

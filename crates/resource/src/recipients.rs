@@ -10,18 +10,18 @@ use crate::wildcard::wildcards_of;
 /// Which addresses of a domain exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Recipients {
-    /// Nobody says: mail to all is taken.
+    /// Every address is accepted.
     #[default]
     Any,
-    /// Those whose hash is here, in order. It has four octets, so one of a million addresses that do not exist is taken with a full list; the
-    /// target refuses it, as without a list.
+    /// Addresses whose hash is in this sorted list. Hashes have four bytes, so a full list accepts
+    /// about one in a million nonexistent addresses, which the target then rejects.
     List(Arc<[u32]>),
-    /// Those that the domain's targets take.
+    /// Addresses that the domain's targets accept.
     CallForward,
 }
 
 impl Recipients {
-    /// A later program may know more ways: what this one does not know refuses nobody.
+    /// Decodes the settings. Unknown modes from newer versions accept every address.
     pub(crate) fn from_body(body: Option<RecipientsBody>) -> Recipients {
         match body {
             Some(RecipientsBody { mode: 1, mut list }) => {
@@ -33,7 +33,8 @@ impl Recipients {
         }
     }
 
-    /// Mail to this address of the domain is taken, as far as that is declared. That to postmaster always is (RFC 5321 section 4.5.1).
+    /// Returns true unless the recipient list excludes `mailbox`. Postmaster is always accepted
+    /// (RFC 5321 section 4.5.1).
     pub fn accepts(&self, mailbox: &Mailbox) -> bool {
         let Recipients::List(list) = self else {
             return true;
@@ -46,13 +47,13 @@ impl Recipients {
                 .iter()
                 .any(|entry| list.binary_search(&hash(entry)).is_ok())
         };
-        // Servers give `ann+shop` to `ann`.
+        // Servers deliver `ann+shop` to `ann`.
         let base = local.split_once('+').map(|(base, _)| base);
         local == "postmaster" || is_listed(&local) || base.is_some_and(is_listed)
     }
 }
 
-/// The hash of an entry of a list: an address of the domain that is declared, or a local part.
+/// Validates and hashes a list entry: a local part, or an address in the declared domain.
 pub(crate) fn hash_list_entry(entry: &str, declared: &str) -> Result<u32, String> {
     let wrong = || format!("`{entry}` is no address; write one like ann@shop.example, or ann");
     if let Ok(mailbox) = Mailbox::parse(entry, true) {

@@ -1,4 +1,4 @@
-//! Reply rules: which replies of a next hop match one, and what it asks for.
+//! Reply rules, which match a next hop's replies and choose an action.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,23 +9,23 @@ use crate::document::ReplyRuleBody;
 use crate::kind::ReplyAction;
 use crate::reply_text::{ReplyText, contains_name, normalize_text};
 
-/// Characters of a rule's phrase: a long sentence.
+/// Maximum characters in a rule's phrase: a long sentence.
 const PHRASE_CHARACTERS_MAX: usize = 200;
 /// Default pause of a provider or a sender: as long as the default wait after a first deferral.
 const PAUSE: Duration = Duration::from_secs(300);
-/// Default pause before a lower rate: transactions that are under way end meanwhile.
+/// Default pause before slowing down, so that in-flight transactions can finish.
 const SLOW_DOWN_PAUSE: Duration = Duration::from_secs(2);
 
-/// What to do about certain replies.
+/// A rule that maps matching SMTP replies to an action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplyRule {
-    /// Its name.
+    /// The rule's name.
     pub name: Arc<str>,
     /// What happens when a reply matches.
     pub action: ReplyAction,
     /// Length of the pause; zero for an action that has none.
     pub pause: Duration,
-    /// It is the program's own; else the RelayCluster declares it.
+    /// The rule is built in rather than declared by the RelayCluster.
     pub built_in: bool,
     provider: Option<Arc<str>>,
     codes: Arc<[CodePattern]>,
@@ -36,13 +36,16 @@ pub struct ReplyRule {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Phrase {
     text: String,
-    /// It spells out a host name or URL, like `spamhaus.org`, so names are searched for it too.
+    /// The phrase contains a host name or URL, like `spamhaus.org`, so names in the reply are
+    /// searched too.
     has_name: bool,
 }
 
 impl ReplyRule {
+    /// Decodes a rule.
+    ///
     /// # Errors
-    /// The rule cannot be used, and why.
+    /// Fails if a code pattern is invalid.
     pub(crate) fn from_body(body: &ReplyRuleBody, built_in: bool) -> Result<ReplyRule, String> {
         let action = ReplyAction::from_number(body.action);
         let codes = body.codes.iter().map(String::as_str);
@@ -69,7 +72,7 @@ impl ReplyRule {
         })
     }
 
-    /// The reply meets all conditions but that of its text.
+    /// Returns true if the provider and codes match. The text is not checked.
     pub(crate) fn matches_codes(
         &self,
         provider: Option<&str>,
@@ -86,13 +89,13 @@ impl ReplyRule {
             && is_in(&self.enhanced, enhanced)
     }
 
-    /// The text meets the rule's condition.
+    /// Returns true if the text contains one of the rule's phrases, or the rule has none.
     pub(crate) fn matches_text(&self, text: &ReplyText) -> bool {
         let is_found = |one: &Phrase| text.searchable(one.has_name).contains(&one.text);
         self.phrases.is_empty() || self.phrases.iter().any(is_found)
     }
 
-    /// Every reply that matches `other` matches this rule too.
+    /// Returns true if every reply that matches `other` also matches this rule.
     pub(crate) fn covers(&self, other: &ReplyRule) -> bool {
         fn covers<T>(wide: &[T], narrow: &[T], includes: impl Fn(&T, &T) -> bool) -> bool {
             let is_included = |one| wide.iter().any(|wide| includes(wide, one));
@@ -107,14 +110,14 @@ impl ReplyRule {
             && covers(&self.phrases, &other.phrases, finds)
     }
 
-    /// One of the rule's phrases is a part of `name`, which is in lower case.
+    /// Returns true if the lowercase `name` contains one of the rule's phrases.
     pub(crate) fn has_phrase_in(&self, name: &str) -> bool {
         self.phrases.iter().any(|one| name.contains(&one.text))
     }
 }
 
 impl ReplyAction {
-    /// The pause of a rule that names none; `None`: this action has no pause.
+    /// Returns the action's default pause, or `None` if it does not pause.
     pub(crate) fn default_pause(self) -> Option<Duration> {
         match self {
             ReplyAction::SlowDown => Some(SLOW_DOWN_PAUSE),
@@ -126,7 +129,7 @@ impl ReplyAction {
         }
     }
 
-    /// Its number in documents.
+    /// Returns the action's number in documents.
     pub(crate) fn number(self) -> u32 {
         match self {
             ReplyAction::SlowDown => 1,
@@ -139,7 +142,8 @@ impl ReplyAction {
         }
     }
 
-    /// The action of a number in a document. One that only a later program knows lets the message wait, which loses nothing.
+    /// Decodes an action from its number. Unknown actions from newer versions defer the message,
+    /// which loses nothing.
     pub fn from_number(number: u32) -> ReplyAction {
         match number {
             1 => ReplyAction::SlowDown,
@@ -153,12 +157,13 @@ impl ReplyAction {
     }
 }
 
-/// The three digits of a reply code, or the three numbers of an enhanced status code. `None` matches any.
+/// The three digits of a reply code, or the three numbers of an enhanced status code. `None`
+/// matches any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CodePattern([Option<u16>; 3]);
 
 impl CodePattern {
-    /// `421`, `45x` or `4xx`.
+    /// Parses a pattern such as `421`, `45x` or `4xx`.
     pub(crate) fn parse_reply_code(text: &str) -> Result<CodePattern, String> {
         let digits = text.split_inclusive(|_: char| true);
         let pattern = CodePattern::from_parts(digits).filter(|pattern| pattern.0[0].is_some());
@@ -169,7 +174,7 @@ impl CodePattern {
         })
     }
 
-    /// `4.7.28`, `4.7.*` or `*.7.1`.
+    /// Parses a pattern such as `4.7.28`, `4.7.*` or `*.7.1`.
     pub(crate) fn parse_enhanced_code(text: &str) -> Result<CodePattern, String> {
         CodePattern::from_parts(text.split('.')).ok_or_else(|| {
             format!(
@@ -195,7 +200,7 @@ impl CodePattern {
         (is_failure && parts.next().is_none()).then_some(CodePattern(numbers))
     }
 
-    /// Both can match the same reply.
+    /// Returns true if both patterns can match the same status class.
     pub(crate) fn shares_class_with(&self, other: &CodePattern) -> bool {
         self.0[0].zip(other.0[0]).is_none_or(|(a, b)| a == b)
     }
@@ -211,7 +216,7 @@ impl CodePattern {
     }
 }
 
-/// A rule's phrase in the form in which it is searched for.
+/// Validates a rule's phrase and normalizes it for searching.
 pub(crate) fn parse_phrase(text: &str) -> Result<String, String> {
     let phrase = normalize_text(text);
     if phrase.is_empty() || text.chars().count() > PHRASE_CHARACTERS_MAX {

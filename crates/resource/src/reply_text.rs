@@ -45,7 +45,7 @@ impl ReplyText {
     }
 }
 
-/// The text contains a host name, a URL or something in angle brackets.
+/// Returns true if the text contains a host name, a URL or something in angle brackets.
 pub(crate) fn contains_name(text: &str) -> bool {
     without_names(text) != text
 }
@@ -128,14 +128,15 @@ fn word_without_names(word: &str) -> String {
     out + rest
 }
 
-/// Two labels are joined by a dot, and the second has a letter: `4.7.28` is not a name.
+/// Returns true if two labels are joined by a dot and the second has a letter, so `4.7.28` is not a
+/// name.
 fn is_host_name(run: &str) -> bool {
     let mut pairs = run.split('.').zip(run.split('.').skip(1));
     pairs.any(|(label, next)| !label.is_empty() && next.contains(char::is_alphabetic))
 }
 
-/// Where the local part begins that `before` ends with. In quotes it may have spaces, and some servers repeat it without the quotes
-/// between angle brackets.
+/// Returns the offset of the local part at the end of `before`. A quoted one may contain spaces,
+/// and some servers echo it unquoted in angle brackets.
 fn start_of_local_part(before: &str, in_brackets: bool) -> usize {
     let bracket = before.rfind(['<', '>']);
     let bracket = bracket.filter(|&at| in_brackets && before[at..].starts_with('<'));
@@ -158,7 +159,7 @@ fn is_domain_char(c: char) -> bool {
     c.is_alphanumeric() || "-._".contains(c)
 }
 
-/// In lower case, with one space for each line break or run of spaces.
+/// Lowercases the text and collapses whitespace to single spaces.
 pub(crate) fn normalize_text(text: &str) -> String {
     let words: Vec<&str> = text.split_whitespace().collect();
     words.join(" ").to_lowercase()

@@ -1,5 +1,5 @@
-//! Which domain a delivery report comes from: the relay's own name, or one of the message's tenant where the relay has no name that
-//! others know.
+//! Chooses the sender domain of a DSN: the relay's hostname, or a domain of the message's tenant if
+//! that name is not qualified.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,28 +7,28 @@ use std::sync::Arc;
 use crate::catalog::Catalog;
 use crate::hostname::Hostname;
 
-/// The domains that delivery reports come from.
+/// The candidate sender domains for DSNs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DsnSenderDomains {
-    /// What the queue node calls itself.
+    /// The queue node's hostname.
     name: Arc<str>,
-    /// Others know that name.
+    /// The hostname is fully qualified.
     qualified: bool,
-    /// The domains of each tenant, and whether their mail is signed; empty where the name is used.
+    /// Each tenant's domains and whether their mail is signed. Empty if the hostname is qualified.
     tenants: BTreeMap<Arc<str>, BTreeMap<Arc<str>, bool>>,
 }
 
-/// The domain that one report comes from.
+/// The sender domain chosen for one DSN.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DsnSenderDomain<'a> {
     /// Lower-case A-labels.
     pub domain: &'a str,
-    /// It stands in for a name that the relay does not have.
+    /// The domain is a fallback, because the relay has no qualified hostname.
     pub is_fallback: bool,
 }
 
 impl DsnSenderDomains {
-    /// Of a queue node with this name.
+    /// Builds the candidates for a queue node with this hostname.
     pub fn new(hostname: Hostname<'_>, catalog: &Catalog) -> DsnSenderDomains {
         let mut tenants: BTreeMap<Arc<str>, BTreeMap<Arc<str>, bool>> = BTreeMap::new();
         if !hostname.qualified {
@@ -37,7 +37,7 @@ impl DsnSenderDomains {
             let declared = declared.map(|one| (&one.tenant, &one.domain, false));
             let signed = catalog.dkim.iter().map(|of| (&of.tenant, &of.domain, true));
             for (tenant, domain, signed) in declared.chain(signed) {
-                // A pattern is nobody's address.
+                // A wildcard cannot be a sender domain.
                 if !domain.contains('*') {
                     let domains = tenants.entry(tenant.clone()).or_default();
                     *domains.entry(domain.clone()).or_default() |= signed;
@@ -51,7 +51,7 @@ impl DsnSenderDomains {
         }
     }
 
-    /// Of a relay that has this name, whatever is declared.
+    /// Creates a value that always uses `name`.
     pub fn named(name: &str) -> DsnSenderDomains {
         DsnSenderDomains {
             name: name.into(),
@@ -60,10 +60,11 @@ impl DsnSenderDomains {
         }
     }
 
-    /// The domain that a report on a message of `tenant` comes from; `near`: domains that the message itself names, the nearest first.
-    /// Where there is a choice it is one whose mail is signed, then the nearest: receivers refuse unsigned mail from many domains.
-    /// `admitted`: the one for which the message was taken. It counts where a queue node does not know what is declared, as beside
-    /// nodes with directories of their own.
+    /// Chooses the sender domain for a DSN about a message of `tenant`. Signed domains are
+    /// preferred, since receivers reject unsigned mail from many domains, then the earliest in
+    /// `near`, the message's own domains. `admitted` is the domain that the message was accepted
+    /// for. It is the fallback if the queue node lacks the config, as when other nodes read their
+    /// own directories.
     pub fn choose<'a>(
         &'a self,
         tenant: &str,

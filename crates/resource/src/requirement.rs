@@ -1,7 +1,7 @@
-//! Which feature level nodes need for a resource. Older nodes would ignore newer settings without
-//! an error, so whoever writes documents compares this with the levels that nodes report.
+//! The feature level that nodes need for a resource. Older nodes would silently ignore newer
+//! settings, so document writers compare it with the levels that nodes report.
 //!
-//! Only what a person wrote counts. Older nodes ignore the values of a preset and work as before.
+//! Only explicit settings count. Older nodes ignore preset values and work as before.
 
 use prost::Message;
 
@@ -15,7 +15,7 @@ const ACCESS_LIMITS_SINCE: u32 = 1;
 const NEXT_HOP_SETTINGS_SINCE: u32 = 2;
 /// The feature level from which nodes know `delivery.catch`.
 const CATCH_SINCE: u32 = 3;
-/// Names no Secret, because Kubernetes allows no underscore in names.
+/// A name that no Secret can have, since Kubernetes forbids underscores.
 const NO_SUCH_SECRET: &str = "needs_a_newer_node";
 
 impl Requirement {
@@ -26,7 +26,7 @@ impl Requirement {
         }
     }
 
-    /// What nodes need for a document; `None`: every version will do.
+    /// Returns the feature level that a document needs, or `None` if any version works.
     pub fn for_document(document: &Document) -> Option<Requirement> {
         let body = &document.body[..];
         match document.key.kind {
@@ -51,7 +51,7 @@ impl Requirement {
         }
     }
 
-    /// What nodes need for a pool; `None`: every version will do.
+    /// Returns the feature level that a pool needs, or `None` if any version works.
     pub fn for_pool(spec: &DeliveryPoolSpec) -> Option<Requirement> {
         let ca = spec.ca_secrets().next().map(|_| "caSecretName");
         let exceptions = spec.mta_sts_exceptions.first().map(|_| "mtaStsExceptions");

@@ -1,8 +1,9 @@
-//! A domain that is declared no more while mail waits: its document is not deleted but retired. It accepts nothing, and what waits
-//! keeps its route and its signature. Without a route that mail would follow the domain's MX records, which may lead straight back.
+//! Retires the document of a removed domain while its mail is still queued. A retired domain
+//! accepts no mail, but queued mail keeps its route and signing. Without a route, that mail would
+//! follow the domain's MX records, which may loop back to the relay.
 //!
-//! Who declares writes the retired document in the place of the former one, keeps the documents of its keys ([`domain_of_key`]),
-//! and deletes them all when nothing waits any more.
+//! The config writer replaces the document with the retired one, keeps its keys' documents
+//! ([`domain_of_key`]), and deletes them all once no mail is left.
 
 use prost::Message;
 
@@ -10,36 +11,37 @@ use crate::document::{
     Audience, Document, DocumentKey, DocumentKind, DomainBody, InboundBody, RetiredBody, sha256,
 };
 
-/// For so long after a domain was retired a node at the edge that had not heard of it may have accepted mail on its terms, ms; the clocks
-/// of nodes and of who retires may differ by some of it.
+/// Milliseconds after retirement during which an edge with stale config may still accept mail for
+/// the domain. Includes an allowance for clock skew.
 pub const RETIREMENT_GRACE_MS: u64 = 120_000;
 
-/// Where the names of retired documents are: the name `invalid` is reserved, and no domain can be there.
+/// Parent of the placeholder domains in retired documents. The `invalid` TLD is reserved, so they
+/// match no real domain.
 const PLACEHOLDER_SUFFIX: &str = "retired.invalid";
 
-/// A retired document, and what has to wait in the queue for it to be needed.
+/// A retired domain's document, with the details needed to tell when it can be deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RetiredDomain {
-    /// For all nodes.
+    /// The retired document, sent to all nodes.
     pub document: Document,
     /// Lower-case A-label.
     pub domain: String,
-    /// Who answered for its mail.
+    /// The tenant that owned the domain.
     pub tenant: String,
-    /// Its mail is signed.
+    /// The domain's mail is signed.
     pub signs: bool,
-    /// Documents of its logins and CA bundles: they are needed as long as this one is.
+    /// Credential and CA bundle documents that must be kept as long as this one.
     pub credentials: Vec<DocumentKey>,
-    /// Since when, ms since 1970.
+    /// Retirement time in Unix milliseconds.
     pub since_ms: u64,
-    /// It was declared until then, and not retired before.
+    /// The domain was live until this call, rather than already retired.
     pub was_live: bool,
 }
 
-/// Retires the document of a RelayDomain, as a node or the queue has it. One that is retired already stays as it is.
+/// Retires a RelayDomain's document. An already retired document stays unchanged.
 ///
 /// # Errors
-/// It is none that this program can read.
+/// Fails if the body cannot be decoded.
 pub fn retire(
     key: DocumentKey,
     generation: u64,
@@ -50,7 +52,7 @@ pub fn retire(
     let was_live = body.retired.is_none();
     let retired = body.retired.unwrap_or(RetiredBody {
         domain: body.domain,
-        // Who exists, and what is verified, counts only while mail is accepted.
+        // Recipient and verification settings matter only while mail is accepted.
         inbound: body.inbound.map(|inbound| InboundBody {
             recipients: None,
             verification: 0,
@@ -94,15 +96,16 @@ pub fn retire(
     })
 }
 
-/// Each has its own: the domain itself may be declared again elsewhere, and of two documents with one domain a node uses one.
+/// Returns a unique placeholder domain. The real domain may be declared again elsewhere, and nodes
+/// use only one document per domain.
 fn placeholder_name(key: &DocumentKey) -> String {
     let hash = sha256(key.to_string().as_bytes());
     let hex: String = hash[..8].iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{hex}.{PLACEHOLDER_SUFFIX}")
 }
 
-/// The RelayDomain of these that a signing key belongs to: keys are called `<name of the domain>-<selector>`. Of several whose names
-/// fit it is the longest.
+/// Returns the RelayDomain that a signing key belongs to. Keys are named `<domain
+/// resource>-<selector>`, and the longest matching name wins.
 pub fn domain_of_key<'a>(
     key: &DocumentKey,
     domains: impl IntoIterator<Item = &'a DocumentKey>,

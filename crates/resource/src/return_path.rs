@@ -14,14 +14,14 @@ pub(crate) const FIELD: &str = "spec.outbound.returnPath.domain";
 /// The return path domains in use.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ReturnPaths {
-    /// By the `domain` of the RelayDomain that names them.
+    /// Return path domains, keyed by the `domain` of the RelayDomain that sets them.
     by_sender: BTreeMap<Arc<str>, Arc<str>>,
-    /// Their tenants.
+    /// The tenant of each return path domain.
     tenants: HashMap<Arc<str>, Arc<str>>,
 }
 
-/// Refuses a return path outside the domains that its tenant `holds`. What other tenants declare is ignored here, so that they cannot get
-/// a RelayDomain refused.
+/// Refuses a return path outside the domains that its tenant `holds`. What other tenants declare is
+/// ignored here, so that they cannot get a RelayDomain refused.
 pub(crate) fn check(spec: &RelayDomainSpec, holds: impl Fn(&str) -> bool) -> Result<(), String> {
     let path = spec
         .outbound
@@ -55,7 +55,8 @@ impl Catalog {
         }
     }
 
-    /// The return path domain for a tenant's mail from a domain (lower-case A-label), if it has one.
+    /// The return path domain for a tenant's mail from a domain (lower-case A-label), if it has
+    /// one.
     pub fn return_path_domain(&self, tenant: &str, sender_domain: &str) -> Option<&str> {
         let declared = self.declared.sender(sender_domain)?;
         let domain = self.return_paths.by_sender.get(&declared.domain)?;

@@ -1,4 +1,4 @@
-//! Where mail goes: servers that a domain declares, smart hosts, or the DNS.
+//! Mail routing: to a domain's declared targets, to smart hosts, or by MX.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -16,17 +16,18 @@ use crate::wildcard::{covers, wildcards_of};
 pub struct SmartHost {
     /// The server.
     pub target: Target,
-    /// How to log in there; `None`: without a login.
+    /// Login settings, or `None` for no login.
     pub login: Option<SmartHostLogin>,
-    /// The address that all mail is sent from there; `None`: mail goes as it is.
+    /// Sender address for all mail through this host. `None` keeps the original.
     pub sender: Option<Arc<str>>,
-    /// What it takes from all delivery nodes together.
+    /// Limits for this host across all delivery nodes.
     pub limits: SmartHostLimits,
-    /// Header fields that it writes itself: no signature of ours covers them.
+    /// Header fields that the host overwrites, which our signatures must not cover.
     pub rewrites: Arc<[Arc<str>]>,
-    /// It refuses mail with more than one DKIM-Signature.
+    /// The host rejects mail with more than one `DKIM-Signature`.
     pub single_signature: bool,
-    /// Domains and wildcards whose mail goes there; empty: those that no host names.
+    /// Recipient domains and wildcards routed to this host. Empty means all that no other host
+    /// lists.
     pub recipient_domains: Arc<[Arc<str>]>,
     /// The tenant whose RelayDomain declares it; `None` for a smart host of the pool.
     pub owner: Option<Arc<str>>,
@@ -40,16 +41,16 @@ impl SmartHost {
     }
 }
 
-/// What a smart host takes from all delivery nodes together.
+/// Limits for a smart host across all delivery nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SmartHostLimits {
     /// Open connections; `None`: as many as the pool's limits allow.
     pub connections: Option<u32>,
-    /// Messages a second; `None`: any number.
+    /// Messages per second, or `None` for no limit.
     pub messages_per_second: Option<u32>,
-    /// Messages a minute; `None`: any number.
+    /// Messages per minute, or `None` for no limit.
     pub messages_per_minute: Option<u32>,
-    /// Messages an hour; `None`: any number.
+    /// Messages per hour, or `None` for no limit.
     pub messages_per_hour: Option<u32>,
     /// Recipients in any 24 hours; `None`: any number.
     pub recipients_per_day: Option<u32>,
@@ -57,30 +58,30 @@ pub struct SmartHostLimits {
     pub recipients_per_message: Option<u32>,
 }
 
-/// How to log in to a smart host. Its secret comes to delivery nodes by another way.
+/// Login settings for a smart host. The secret is distributed to delivery nodes separately.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct SmartHostLogin {
     /// Names the secret: `<namespace>/<secret>`. With workload identity, which has no secret, it
     /// is `<namespace>/`.
     pub credential: Arc<str>,
-    /// Name to log in with; `None`: as the secret says.
+    /// Login name. `None` uses the one in the secret.
     pub username: Option<Arc<str>>,
-    /// The secret is a client's, for which tokens are to be had; `None`: it is a password.
+    /// OAuth settings, if the secret is used to get tokens. `None` if it is a password.
     pub oauth: Option<Arc<OAuthClient>>,
     /// The only mechanism to use; `None`: the best one that the host offers.
     pub mechanism: Option<Mechanism>,
-    /// The secret is a certificate with its key: the relay shows it in the TLS handshake, and says nothing more of itself.
+    /// The secret is a client certificate and key, presented in the TLS handshake instead of AUTH.
     pub by_certificate: bool,
 }
 
-/// Where the tokens of a smart host come from (RFC 6749 section 4.4).
+/// OAuth 2.0 token settings of a smart host (RFC 6749 section 4.4).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct OAuthClient {
     /// The token endpoint, `https://`.
     pub token_url: Arc<str>,
     /// Id of the application at the provider.
     pub client_id: Arc<str>,
-    /// What the token is asked for; empty: nothing is said of it.
+    /// The requested scope, or empty for none.
     pub scope: Arc<str>,
     /// What is presented to get a token.
     pub credential: OAuthCredential,
@@ -89,40 +90,41 @@ pub struct OAuthClient {
 /// Where a destination's mail goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route {
-    /// To one of these, in this order.
+    /// To the domain's declared targets, tried in order.
     Targets(Arc<[Target]>),
-    /// To the first of these that takes it. There is at least one.
+    /// To the first smart host that accepts the mail. The list is never empty.
     SmartHosts(Arc<[SmartHost]>),
     /// By MX records (RFC 5321 section 5.1), or to the address of a literal.
     Mx,
 }
 
-/// Where mail goes that waits for a domain that is declared no more.
+/// The route of a removed domain, kept for mail still in the queue.
 #[derive(Clone, Debug)]
 pub(crate) struct RetiredRoute {
     pub targets: Arc<[Target]>,
-    /// What came later was not accepted on its terms, ms since 1970.
+    /// The route applies only to mail accepted up to this time, in Unix milliseconds.
     pub until_ms: u64,
 }
 
 impl RetiredRoute {
-    /// Of a domain that was retired at this time.
+    /// Creates the route of a domain retired at `since_ms`.
     pub(crate) fn since(since_ms: u64, targets: Arc<[Target]>) -> RetiredRoute {
         let until_ms = since_ms.saturating_add(RETIREMENT_GRACE_MS);
         RetiredRoute { targets, until_ms }
     }
 }
 
-/// The smart hosts of mail that waits and came from a domain that is declared no more.
+/// The smart hosts of a removed sender domain, kept for mail still in the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RetiredSender {
     pub tenant: Arc<str>,
-    /// As it was declared.
+    /// The domain or wildcard, as it was declared.
     pub domain: Arc<str>,
     pub smart_hosts: Arc<[SmartHost]>,
 }
 
-/// The hosts that name a destination, else those that name no domain at all; `None`: the list has neither.
+/// Returns the hosts that list `destination`, or else those that list no domains. Returns `None` if
+/// there are neither.
 fn smart_hosts_for(hosts: &Arc<[SmartHost]>, destination: &str) -> Option<Arc<[SmartHost]>> {
     let is_general = |host: &SmartHost| host.recipient_domains.is_empty();
     let names_it = |host: &SmartHost| {
@@ -148,19 +150,20 @@ fn smart_hosts_for(hosts: &Arc<[SmartHost]>, destination: &str) -> Option<Arc<[S
 }
 
 impl Catalog {
-    /// Where mail to `destination` (lower-case A-label, or an address literal with its brackets) goes, whoever sent it.
+    /// Returns the route for `destination` (lowercase A-labels, or a bracketed address literal),
+    /// ignoring the sender.
     pub fn route(&self, destination: &str) -> Route {
         self.route_at(destination, u64::MAX)
     }
 
-    /// The same for mail that came at this time, ms since 1970: to a domain that was declared then it goes as was declared then.
-    /// By the domain's MX records it would perhaps come straight back.
+    /// Returns the route for mail accepted at `arrived_ms` (Unix milliseconds). A domain removed
+    /// since then keeps its old route, because its MX records may loop back to the relay.
     pub fn route_at(&self, destination: &str, arrived_ms: u64) -> Route {
         self.route_by(destination, arrived_ms, None)
     }
 
-    /// The same for mail that `tenant` answers for, from an address of `sender_domain` (lower-case A-label): that domain's smart hosts
-    /// come before the pool's where the tenant declared it.
+    /// Like `route_at`, but prefers the smart hosts that `tenant` declared for `sender_domain`
+    /// (lowercase A-labels) to the pool's.
     pub fn route_from(
         &self,
         destination: &str,
@@ -185,7 +188,8 @@ impl Catalog {
         let targets = targets.or_else(|| former.map(|former| &former.targets));
         match targets {
             Some(targets) if !targets.is_empty() => Route::Targets(targets.clone()),
-            // A domain of ours goes to its own servers, never out to a smart host that would send it back.
+            // A domain of ours goes to its own servers, never out to a smart host that would send
+            // it back.
             Some(_) => Route::Mx,
             None => {
                 let mut lists = own.into_iter().chain([&self.smart_hosts]);
@@ -195,7 +199,7 @@ impl Catalog {
         }
     }
 
-    /// What a tenant declared for the mail from a domain of its own.
+    /// Returns the smart hosts that `tenant` declared for mail from `domain`.
     fn smart_hosts_from(&self, tenant: &str, domain: &str) -> Option<&Arc<[SmartHost]>> {
         let declared = self.declared.sender(domain);
         if let Some(declared) = declared.filter(|declared| *declared.tenant == *tenant) {
@@ -206,12 +210,13 @@ impl Catalog {
         found.map(|one| &one.smart_hosts)
     }
 
-    /// Some mail goes another way because of who sent it: a RelayDomain has smart hosts of its own, or had while some of it came.
+    /// Returns true if any route depends on the sender, because a current or removed RelayDomain
+    /// has its own smart hosts.
     pub fn routes_by_sender(&self) -> bool {
         !self.smart_hosts_by_domain.is_empty() || !self.former_senders.is_empty()
     }
 
-    /// The tenants of which that is so.
+    /// Returns the tenants whose routes depend on the sender.
     pub fn tenants_routed_by_sender(&self) -> HashSet<Arc<str>> {
         let declared = self.smart_hosts_by_domain.keys();
         let declared = declared.filter_map(|domain| self.declared.named(domain));
@@ -220,7 +225,7 @@ impl Catalog {
         tenants.chain(former).collect()
     }
 
-    /// Tenants for whose mail other smart hosts were declared `before`.
+    /// Returns the tenants whose smart hosts have changed since `before`.
     pub fn tenants_with_changed_smart_hosts(&self, before: &Catalog) -> HashSet<Arc<str>> {
         let declared = |catalog: &Catalog| -> Vec<(Arc<str>, Arc<str>)> {
             let domains = catalog.smart_hosts_by_domain.keys();
@@ -248,7 +253,7 @@ impl Catalog {
         names.into_iter().filter(|name| !name.ends_with('/'))
     }
 
-    /// What was declared of a domain, or of all around it, and is declared no more.
+    /// Returns the retired route of a domain, or of a wildcard that covers it.
     fn former(&self, domain: &str) -> Option<&RetiredRoute> {
         if self.retired.is_empty() {
             return None;
@@ -257,7 +262,7 @@ impl Catalog {
         own.or_else(|| wildcards_of(domain).find_map(|one| self.retired.get(one.as_str())))
     }
 
-    /// Keeps the route of a domain that is declared no more. Of several of one name the last one counts.
+    /// Records the route of a removed domain. The latest removal wins.
     pub(crate) fn keep_route(&mut self, domain: &Arc<str>, former: RetiredRoute) {
         let kept = self.retired.entry(domain.clone());
         let kept = kept.or_insert_with(|| former.clone());
@@ -266,7 +271,8 @@ impl Catalog {
         }
     }
 
-    /// Keeps the smart hosts of mail from a domain that is declared no more, unless the same tenant declares it again.
+    /// Records the smart hosts of a removed sender domain, unless the same tenant has declared it
+    /// again.
     pub(crate) fn keep_sender(&mut self, former: RetiredSender) {
         let again = self.declared.named(&former.domain);
         let again = again.is_some_and(|live| live.outbound && live.tenant == former.tenant);
@@ -277,7 +283,7 @@ impl Catalog {
         }
     }
 
-    /// Keeps those that what was declared before had.
+    /// Carries over the smart hosts of removed sender domains from `before`.
     pub(crate) fn keep_senders_of(&mut self, before: &Catalog) {
         for (domain, smart_hosts) in &before.smart_hosts_by_domain {
             if let Some(declared) = before.declared.named(domain) {

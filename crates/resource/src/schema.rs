@@ -1,7 +1,7 @@
-//! The kinds as Kubernetes sees them: their CustomResourceDefinitions, and what the derived schemas need on top.
+//! CustomResourceDefinitions for all kinds, and schema helpers.
 //!
-//! What is derived is put in the form that an API server wants: no `null` that could be stored (so that `has()` in a
-//! rule means what it says), no number formats that it does not know, and defaults that are complete.
+//! Derived schemas are adjusted for the API server: no storable `null` (so that `has()` works in
+//! rules), no unknown number formats, and complete defaults.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use kube::CustomResourceExt;
@@ -14,7 +14,7 @@ use crate::kind::{
     SubmissionAccount,
 };
 
-/// Helm leaves an object with this annotation when the release goes: with a CRD all its objects would go too.
+/// Tells Helm to keep a CRD on uninstall, since deleting it would delete all its objects.
 const HELM_KEEP_ANNOTATION: (&str, &str) = ("helm.sh/resource-policy", "keep");
 
 /// The CustomResourceDefinitions of all kinds, in the order in which they are read.
@@ -41,7 +41,8 @@ fn finish(crd: CustomResourceDefinition) -> CustomResourceDefinition {
     if let Some(schema) = value.pointer_mut("/spec/versions/0/schema/openAPIV3Schema") {
         tidy(schema);
         if has_pods {
-            // kstatus takes an object without a status for ready, so Helm would not wait for the operator.
+            // kstatus takes an object without a status for ready, so Helm would not wait for the
+            // operator.
             schema["properties"]["status"]["default"] = json!({"observedGeneration": -1});
         }
     }
@@ -50,7 +51,8 @@ fn finish(crd: CustomResourceDefinition) -> CustomResourceDefinition {
     serde_json::from_value(value).expect("it is still a CRD")
 }
 
-/// Goes through a schema; properties named `default` or `format` are schemas, not keywords, and are kept.
+/// Normalizes a schema recursively. Properties named `default` or `format` are not keywords and are
+/// kept.
 fn tidy(schema: &mut Value) {
     let Value::Object(schema) = schema else {
         return;
@@ -88,12 +90,12 @@ fn strip_nulls(value: &mut Value) {
     }
 }
 
-/// An object of Kubernetes' own that is passed on as it is.
+/// Schema of a Kubernetes object that is passed through unchanged.
 pub(crate) fn any_object(_: &mut SchemaGenerator) -> Schema {
     json_schema!({"type": "object", "x-kubernetes-preserve-unknown-fields": true})
 }
 
-/// A list of such objects.
+/// Schema of a list of passed-through Kubernetes objects.
 pub(crate) fn any_objects(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",
@@ -102,7 +104,7 @@ pub(crate) fn any_objects(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// Labels or annotations. A value is as long as Kubernetes lets all annotations of an object be, for some are programs' text.
+/// Schema of labels or annotations. Values may be long, since some hold program text.
 pub(crate) fn labels(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "object",
@@ -111,7 +113,7 @@ pub(crate) fn labels(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// An instant (RFC 3339).
+/// Schema of an RFC 3339 timestamp.
 pub(crate) fn date_time(_: &mut SchemaGenerator) -> Schema {
     json_schema!({"type": "string", "format": "date-time"})
 }
@@ -126,7 +128,7 @@ pub(crate) fn host_name(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// A domain that is declared: as a host name, perhaps with underscores, `*.` before one for all below it, or `*` for every domain.
+/// Schema of a declared domain: a name that may contain underscores, a `*.` wildcard, or `*`.
 pub(crate) fn declared_domain(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
@@ -136,7 +138,7 @@ pub(crate) fn declared_domain(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// A host name as a person writes it: the operator brings it in its usual form.
+/// Schema of a hostname as a user writes it. The operator normalizes it.
 pub(crate) fn written_name(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "string",
@@ -158,19 +160,20 @@ pub(crate) fn address(_: &mut SchemaGenerator) -> Schema {
     })
 }
 
-/// Names of clusters and pools: names of children and hashes fit in 63 behind them, and they become names of Services.
+/// Validation rule for cluster and pool names. They become Service names and must leave room for
+/// suffixes and hashes within 63 characters.
 pub(crate) fn short_name_rule() -> Rule {
     Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]{0,38}[a-z0-9])?$')").message(
         "the name has at most 40 lower-case letters, digits and inner hyphens, and begins with a letter",
     )
 }
 
-/// The cluster of a resource is for ever.
+/// Validation rule that makes `clusterRef` immutable.
 pub(crate) fn cluster_ref_rule() -> Value {
     json!({"rule": "self == oldSelf", "message": "clusterRef cannot be changed: make a new object"})
 }
 
-/// Networks that nobody reaches from outside.
+/// Validation rule that allows only private networks.
 pub(crate) fn private_networks_rule() -> Value {
     let inside = crate::validate::PRIVATE_NETWORKS
         .map(|outer| format!("cidr('{outer}').containsCIDR(n)"))
@@ -181,7 +184,7 @@ pub(crate) fn private_networks_rule() -> Value {
     })
 }
 
-/// At most so many networks that may be trusted.
+/// Schema of a list of at most `MAX` trusted networks.
 pub(crate) fn networks<const MAX: usize>(_: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",
@@ -222,7 +225,7 @@ pub(crate) fn secret_name(_: &mut SchemaGenerator) -> Schema {
     json_schema!({"type": "string", "minLength": 1, "maxLength": 128, "pattern": "^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$"})
 }
 
-/// What an operator saw of an object, each type of condition once.
+/// Schema of status conditions, one per type.
 pub(crate) fn conditions(generator: &mut SchemaGenerator) -> Schema {
     json_schema!({
         "type": "array",

@@ -1,22 +1,23 @@
-//! Sealing: private DKIM keys travel so that only who has the sealing key can read them.
+//! Encrypts ("seals") private DKIM keys and other secrets so that only holders of the sealing key
+//! can read them.
 //!
-//! AES-256-GCM. The nonce is made from key and content, so that the same key seals to the same octets, whoever compiles:
-//! what did not change is not sent again. Equal nonces mean equal contents, so nothing is given away by that; two different
-//! contents have the same nonce with a chance of 2^-96 each, far below what a cluster's keys come to. A key for the cipher
-//! and one for the nonce are derived from the sealing key by HKDF (RFC 5869). Cluster, domain and selector are bound to it:
-//! a sealed key that is put elsewhere does not open.
+//! Uses AES-256-GCM with a nonce derived from the key and content. Sealing is thus deterministic,
+//! and unchanged secrets are not redistributed. Equal nonces reveal only equal contents, and two
+//! different contents collide with probability 2^-96. The cipher and nonce keys are derived from
+//! the sealing key with HKDF (RFC 5869). The cluster, domain and selector are authenticated, so a
+//! sealed key cannot be opened elsewhere.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Salt};
 use aws_lc_rs::hmac;
 use bytes::Bytes;
 
-/// Octets of a sealing key.
+/// Length of a sealing key in bytes.
 pub const SEALING_KEY_BYTES: usize = 32;
-/// Octets of a nonce of AES-GCM.
+/// Length of an AES-GCM nonce in bytes.
 const NONCE_BYTES: usize = 12;
 
-/// What a sealed secret is bound to.
+/// The context that a sealed secret is bound to, used as associated data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SealContext<'a> {
     cluster_id: &'a [u8; 16],
@@ -27,18 +28,19 @@ pub struct SealContext<'a> {
 enum SecretId<'a> {
     /// Domain and selector of a DKIM key.
     Key([&'a str; 2]),
-    /// What it is, then namespace and name.
+    /// Secret type, namespace and name.
     Credential([&'a str; 3]),
 }
 
 impl<'a> SealContext<'a> {
-    /// Of a DKIM key: the cluster's UUID, the key's domain and its selector.
+    /// Creates the context for a DKIM key from the cluster's UUID, the domain and the selector.
     pub fn key(cluster_id: &'a [u8; 16], domain: &'a str, selector: &'a str) -> SealContext<'a> {
         let place = SecretId::Key([domain, selector]);
         SealContext { cluster_id, place }
     }
 
-    /// Of what a smart host is logged in to with: the cluster's UUID, namespace and name of the Secret.
+    /// Creates the context for a smart host credential from the cluster's UUID and the Secret's
+    /// namespace and name.
     pub fn credential(
         cluster_id: &'a [u8; 16],
         namespace: &'a str,
@@ -48,7 +50,8 @@ impl<'a> SealContext<'a> {
         SealContext { cluster_id, place }
     }
 
-    /// Of an EventSink's secrets: the cluster's UUID, and the sink's namespace and name.
+    /// Creates the context for an EventSink's secrets from the cluster's UUID and its namespace and
+    /// name.
     pub(crate) fn sink(
         cluster_id: &'a [u8; 16],
         namespace: &'a str,
@@ -58,7 +61,8 @@ impl<'a> SealContext<'a> {
         SealContext { cluster_id, place }
     }
 
-    /// Its octets: each part behind its length, so that no two bindings have the same.
+    /// Encodes the context. Each part is length-prefixed, so different contexts never encode the
+    /// same.
     fn to_aad(&self) -> Vec<u8> {
         let mut out = self.cluster_id.to_vec();
         let parts = match &self.place {
@@ -76,28 +80,28 @@ impl<'a> SealContext<'a> {
 /// A sealed secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sealed {
-    /// Which sealing key opens it.
+    /// Id of the sealing key.
     pub key_id: String,
-    /// 12 octets.
+    /// The 12-byte nonce.
     pub nonce: Bytes,
-    /// The secret and its tag.
+    /// The ciphertext and authentication tag.
     pub sealed: Bytes,
 }
 
-/// What a smart host is logged in to with, as it is sealed.
+/// The plaintext of a sealed smart host credential.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 #[prost(skip_debug)]
 pub struct SecretBody {
-    /// Empty: the smart host's declaration has it.
+    /// Login name, or empty if the smart host's settings give it.
     #[prost(string, tag = "1")]
     pub username: String,
     /// A password; where there is none, an application's secret.
     #[prost(string, tag = "2")]
     pub password: String,
-    /// An application's secret, for OAuth 2.0. Empty: it is what stands as the password.
+    /// The OAuth 2.0 client secret. If empty, `password` is used.
     #[prost(string, tag = "3")]
     pub client_secret: String,
-    /// Shown to smart hosts that know the relay by it.
+    /// The TLS client certificate, if any.
     #[prost(message, optional, tag = "4")]
     pub certificate: Option<CertificateBody>,
     /// An OAuth 2.0 refresh token; empty: there is none.
@@ -109,7 +113,7 @@ pub struct SecretBody {
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 #[prost(skip_debug)]
 pub struct CertificateBody {
-    /// Each in DER, in any order.
+    /// DER-encoded certificates, in any order.
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub chain: Vec<Vec<u8>>,
     /// PKCS#8 in DER.
@@ -118,15 +122,15 @@ pub struct CertificateBody {
 }
 
 impl CertificateBody {
-    /// The keys of a Secret of type kubernetes.io/tls, or files of these names.
+    /// Name of the certificate in a `kubernetes.io/tls` Secret or directory.
     pub const CERTIFICATE: &str = "tls.crt";
-    /// The same.
+    /// Name of the private key in a `kubernetes.io/tls` Secret or directory.
     pub const KEY: &str = "tls.key";
 
-    /// Out of such a Secret; `None`: it holds neither.
+    /// Parses a Secret's certificate and key. Returns `None` if it has neither.
     ///
     /// # Errors
-    /// What is wrong with it, as what follows its name.
+    /// Returns a message worded to follow the Secret's name.
     pub fn read(
         certificate: Option<&[u8]>,
         key: Option<&[u8]>,
@@ -172,15 +176,16 @@ impl std::fmt::Debug for SecretBody {
     }
 }
 
-/// Why a sealed secret does not open.
+/// Why a sealed secret cannot be decrypted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// It was sealed with a key that is not here.
+    /// The secret was sealed with a key that this node does not have.
     #[error(
         "it is sealed with key `{0}`, which this node does not have; give the node the cluster's sealing keys (--seal)"
     )]
     UnknownKey(String),
-    /// The key is another one of that name, or the octets were changed or belong elsewhere.
+    /// Authentication failed: the key with that id is wrong, or the data was modified or belongs
+    /// elsewhere.
     #[error(
         "it does not open with sealing key `{0}`: that key is another cluster's, or the document was changed or put elsewhere"
     )]
@@ -201,7 +206,7 @@ impl std::fmt::Debug for SealingKey {
     }
 }
 
-/// 32 octets out of HKDF.
+/// HKDF output length of 32 bytes.
 struct HkdfLen32;
 
 impl KeyType for HkdfLen32 {
@@ -221,7 +226,7 @@ fn derive(secret: &[u8; SEALING_KEY_BYTES], purpose: &[u8]) -> [u8; 32] {
 }
 
 impl SealingKey {
-    /// Of its name and 32 random octets.
+    /// Creates a sealing key from its id and 32 random bytes.
     pub fn new(id: impl Into<String>, secret: &[u8; SEALING_KEY_BYTES]) -> SealingKey {
         SealingKey {
             id: id.into(),
@@ -230,13 +235,14 @@ impl SealingKey {
         }
     }
 
-    /// Its name.
+    /// Returns the key's id.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// A salt for what is kept of an account's passwords. It is always the same for an account, so that an unchanged password gives an
-    /// unchanged document, whoever compiles, and that two passwords of one account can be checked at once.
+    /// Returns the salt for an account's password verifiers. It is deterministic, so an unchanged
+    /// password gives an unchanged document, and two passwords of one account can be checked
+    /// together.
     pub fn salt(&self, namespace: &str, account: &str) -> [u8; sasl::SALT_BYTES] {
         let tag = hmac::sign(
             &self.nonce,
@@ -290,26 +296,26 @@ impl SealingKey {
 /// The sealing keys of a node.
 #[derive(Clone, Debug, Default)]
 pub struct SealingKeys {
-    /// By name; the last one seals.
+    /// Sorted by id. The last key is used for sealing.
     keys: Vec<SealingKey>,
 }
 
 impl SealingKeys {
-    /// Of any number of them; the one whose name sorts last is the newest.
+    /// Creates a key set. The key whose id sorts last is the newest.
     pub fn new(mut keys: Vec<SealingKey>) -> SealingKeys {
         keys.sort_by(|a, b| a.id.cmp(&b.id));
         SealingKeys { keys }
     }
 
-    /// The one that seals; `None`: there is none.
+    /// Returns the key used for sealing, if any.
     pub fn newest(&self) -> Option<&SealingKey> {
         self.keys.last()
     }
 
-    /// Opens what was sealed.
+    /// Decrypts a sealed secret.
     ///
     /// # Errors
-    /// [`OpenError`]: the key is not here, or it is not the one, or the binding is another.
+    /// Returns [`OpenError`] if the key is missing or wrong, or the context differs.
     pub fn open(&self, bound: SealContext<'_>, sealed: &Sealed) -> Result<Vec<u8>, OpenError> {
         let key = self.keys.iter().find(|key| key.id == sealed.key_id);
         let key = key.ok_or_else(|| OpenError::UnknownKey(sealed.key_id.clone()))?;
@@ -383,7 +389,8 @@ mod tests {
 
     #[test]
     fn the_format_is_fixed() {
-        // The nonce was computed by another program too. A change would make every node fetch every key again, and an older node lose them.
+        // The nonce was computed by another program too. A change would make every node fetch every
+        // key again, and an older node lose them.
         let sealed = SealingKey::new("1", &[1; 32]).seal(bound("a.example", "s"), b"secret");
         let hex = |octets: &[u8]| {
             octets

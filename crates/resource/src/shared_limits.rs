@@ -7,30 +7,31 @@ use crate::encode::Validator;
 use crate::kind::SharedLimitsSpec;
 use crate::validate::bounded;
 
-/// Open connections of all nodes together: a hundred nodes with as many as a node may have.
+/// Maximum shared connection limit: a hundred nodes, each at its own maximum.
 const CONNECTIONS_MAX: u32 = 1_000_000;
-/// Messages a second: far above what a relay delivers, and an hour of them still fits into 32 bits.
+/// Maximum messages per second: far above real throughput, and an hour's worth still fits in 32
+/// bits.
 pub(crate) const PER_SECOND_MAX: u32 = 1_000_000;
 const _: () = assert!(PER_SECOND_MAX.checked_mul(3600).is_some());
 
-/// What all delivery nodes together may use. 0: no limit.
+/// Limits shared by all delivery nodes. 0 means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct SharedLimits {
     /// Open connections.
     pub connections: u32,
-    /// Messages a second.
+    /// Messages per second.
     pub per_second: u32,
-    /// Messages an hour.
+    /// Messages per hour.
     pub per_hour: u32,
 }
 
 impl SharedLimits {
-    /// Nothing is limited.
+    /// Returns true if no limit is set.
     pub fn is_none(&self) -> bool {
         *self == SharedLimits::default()
     }
 
-    /// These limits, with each one replaced that is written, also by 0.
+    /// Overrides each limit that is set in `written`, including to 0.
     pub(crate) fn with_overrides(self, written: Option<SharedLimitsBody>) -> SharedLimits {
         let written = written.unwrap_or_default();
         SharedLimits {
@@ -41,7 +42,7 @@ impl SharedLimits {
     }
 }
 
-/// For people: `5 connections, 1 message a second`, or `no limit`.
+/// Formats as `5 connections, 1 message a second`, or `no limit`.
 impl fmt::Display for SharedLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_none() {
@@ -63,7 +64,7 @@ impl fmt::Display for SharedLimits {
     }
 }
 
-/// The limits that are written; `None`: not one is.
+/// Encodes the limits, or returns `None` if none is set.
 pub(crate) fn written(spec: &SharedLimitsSpec) -> Option<SharedLimitsBody> {
     (!spec.is_none()).then_some(SharedLimitsBody {
         connections: spec.connections,
@@ -72,7 +73,7 @@ pub(crate) fn written(spec: &SharedLimitsSpec) -> Option<SharedLimitsBody> {
     })
 }
 
-/// The same, with their faults noted.
+/// Validates and encodes the limits, recording errors in `check`.
 pub(crate) fn validate(
     check: &mut Validator,
     field: &str,

@@ -13,43 +13,43 @@ use crate::text::decode_text;
 
 /// Marks a secret whose remainder is base64.
 const PREFIX: &str = "whsec_";
-/// Octets of a signing key at least, as Standard Webhooks asks.
+/// Minimum signing key length in bytes, per Standard Webhooks.
 const KEY_BYTES_MIN: usize = 24;
-/// Octets of a signing key at most. Anything longer is the wrong file.
+/// Maximum signing key length in bytes. Anything longer is the wrong file.
 const KEY_BYTES_MAX: usize = 256;
-/// Octets of a sink's CA certificates in DER. They must fit into a document.
+/// Maximum total size of a webhook's DER CA certificates, which must fit in a document.
 const CA_BYTES_MAX: usize = 24 << 10;
 
 /// An EventSink.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sink {
-    /// Its namespace, which is its tenant.
+    /// The EventSink's namespace, which is its tenant.
     pub namespace: String,
-    /// Its name.
+    /// The EventSink's name.
     pub name: String,
     /// Where batches are posted.
     pub url: String,
-    /// It gets the events of every tenant.
+    /// The webhook receives the events of every tenant.
     pub all_tenants: bool,
-    /// The kinds of events that it gets; empty: all.
+    /// Event kinds to send. Empty means all.
     pub kinds: Vec<Kind>,
-    /// The classes of mail whose events it gets; empty: all.
+    /// Mail classes whose events are sent. Empty means all.
     pub classes: Vec<String>,
-    /// Events in one request at most.
+    /// Maximum events per request.
     pub batch_events: u32,
     /// How long an event may wait for its batch to fill, seconds.
     pub batch_seconds: u32,
-    /// Nothing is sent, and its cursors stay.
+    /// Delivery is paused, and the webhook's cursors are kept.
     pub suspended: bool,
-    /// `None` while this node has no usable Secret for it. Then nothing may be sent.
+    /// `None` while this node has no usable Secret for the webhook. Nothing may be sent then.
     pub secrets: Option<SinkSecrets>,
 }
 
 impl Sink {
-    /// Reads a sink's document.
+    /// Decodes an EventSink's document.
     ///
     /// # Errors
-    /// It names a kind of event that this program does not know.
+    /// Fails on an event kind unknown to this version.
     pub fn from_body(key: &DocumentKey, body: SinkBody) -> Result<Sink, String> {
         let kind = |number: u32| {
             Kind::from_number(number).ok_or_else(|| {
@@ -71,7 +71,7 @@ impl Sink {
     }
 }
 
-/// The content of a sink's Secret.
+/// The contents of an EventSink's Secret.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 #[prost(skip_debug)]
 pub struct SinkSecrets {
@@ -93,10 +93,10 @@ impl SinkSecrets {
     /// The keys of the Secret, or the files of its directory.
     pub const FILES: [&str; 3] = ["current", "next", "ca.crt"];
 
-    /// Reads the contents of [`SinkSecrets::FILES`].
+    /// Parses the contents of [`SinkSecrets::FILES`].
     ///
     /// # Errors
-    /// What is wrong, as the words that follow the Secret's name. They quote nothing of it.
+    /// Returns a message worded to follow the Secret's name. It never quotes the secret.
     pub fn read([current, next, ca]: [Option<&[u8]>; 3]) -> Result<SinkSecrets, String> {
         let current = current.ok_or("has no `current`; put the signing secret there")?;
         let key = |name: &str, bytes: &[u8]| {
@@ -128,7 +128,7 @@ impl SinkSecrets {
         DocumentKey::new(DocumentKind::SinkSecret, namespace, sink)
     }
 
-    /// The document that only delivery nodes get and can open.
+    /// Seals the secrets into a document that only delivery nodes receive and can open.
     pub fn seal(&self, with: &SealingKey, cluster_id: &[u8; 16], key: DocumentKey) -> Document {
         let sealed = with.seal(
             SealContext::sink(cluster_id, &key.namespace, &key.name),

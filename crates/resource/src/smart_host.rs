@@ -1,4 +1,4 @@
-//! Smart hosts from what is written of them, and on their way to nodes.
+//! Validates smart host settings and converts them to and from documents.
 
 use std::sync::Arc;
 
@@ -21,22 +21,23 @@ use crate::target::{
 use crate::validate::{bounded, parse_address, parse_secret_name};
 use crate::wildcard::parse_declared;
 
-/// Smart hosts of one pool or domain: a provider, another one, and something in reserve.
+/// Maximum smart hosts per pool or domain: enough for two providers and spares.
 const SMART_HOSTS_MAX: usize = 4;
-/// Recipient domains of one smart host: the brands of a large receiver. Each item is compared with all of them.
+/// Maximum recipient domains per smart host, enough for a large receiver's brands. Each queue item
+/// is compared with all of them.
 const RECIPIENT_DOMAINS_MAX: usize = 64;
-/// Open connections of all delivery nodes to one smart host: as many as one node may have in all.
+/// Maximum shared connection limit for a smart host, equal to one node's maximum.
 const CONNECTIONS_MAX: u32 = 10_000;
-/// Octets of a name to log in with: an address at most.
+/// Maximum username length in bytes, which is that of an email address.
 const USERNAME_BYTES_MAX: usize = 254;
-/// Octets of a token endpoint's URL, as browsers and proxies take them.
+/// Maximum token URL length in bytes that browsers and proxies accept.
 const URL_BYTES_MAX: usize = 2048;
-/// Octets of an application's id.
+/// Maximum OAuth client id length in bytes.
 const CLIENT_ID_BYTES_MAX: usize = 256;
-/// Octets of what a token is asked for.
+/// Maximum OAuth scope length in bytes.
 const SCOPE_BYTES_MAX: usize = 1024;
 
-/// The smart hosts of a list, when all are good; else their faults are noted.
+/// Parses a list of smart hosts, recording errors in `check`.
 pub(crate) fn parse_all(
     check: &mut Validator,
     field: &str,
@@ -53,7 +54,7 @@ pub(crate) fn parse_all(
         .collect()
 }
 
-/// A smart host, or its faults noted.
+/// Parses one smart host, recording errors in `check`.
 pub(crate) fn parse(
     check: &mut Validator,
     field: &str,
@@ -105,7 +106,7 @@ pub(crate) fn parse(
     let per_second = own.messages_per_second.unwrap_or_default();
     let per_second = bounded(per_second, 0, PER_SECOND_MAX);
     check.value(&format!("{field}.limits.messagesPerSecond"), per_second);
-    // What is written counts, also "any number".
+    // An explicit limit overrides the preset, even if it is 0 (no limit).
     let limit = |own: Option<u32>, known: Option<u32>| own.map_or(known, nonzero);
     let target = Target {
         host: host?,
@@ -133,7 +134,7 @@ pub(crate) fn parse(
     })
 }
 
-/// `None`: no limit.
+/// Converts a limit of 0 to `None`.
 fn nonzero(limit: u32) -> Option<u32> {
     (limit > 0).then_some(limit)
 }
@@ -186,7 +187,7 @@ fn parse_auth(
     })
 }
 
-/// The mechanism that is written. It is a fault if it cannot carry the login's credential.
+/// Returns the configured SASL mechanism, recording an error if it does not suit the credential.
 fn parse_mechanism(check: &mut Validator, field: &str, auth: &SmartHostAuth) -> Option<Mechanism> {
     let (mechanism, sends_token) = match auth.mechanism? {
         AuthMechanism::Plain => (Mechanism::Plain, false),
@@ -229,7 +230,7 @@ fn parse_oauth(check: &mut Validator, field: &str, oauth: &OAuthSpec) -> Option<
     })
 }
 
-/// Something without blanks. It is not repeated in the error: secrets are pasted into fields beside their own.
+/// Parses a value without whitespace. Errors do not quote it, since it may be a misplaced secret.
 fn parse_word(what: &str, text: &str, min: usize, max: usize) -> Result<Arc<str>, String> {
     let is_word = !text.contains(|c: char| c.is_whitespace() || c.is_control());
     match is_word && (min..=max).contains(&text.len()) {
@@ -240,8 +241,8 @@ fn parse_word(what: &str, text: &str, min: usize, max: usize) -> Result<Arc<str>
     }
 }
 
-/// A token endpoint's URL, as far as its text says; what is behind it is judged where it is asked. It is not repeated: a password may
-/// stand in it.
+/// Validates a token URL's syntax. Its address is checked when connecting. Errors do not quote the
+/// URL, which may contain a password.
 fn parse_url(text: &str) -> Result<Arc<str>, String> {
     const EXAMPLE: &str = "https://login.microsoftonline.com/TENANT/oauth2/v2.0/token";
     let rest = text
@@ -265,7 +266,8 @@ fn parse_url(text: &str) -> Result<Arc<str>, String> {
     }
 }
 
-/// What a smart host is logged in to with, as a document: `name` is the Secret's. Only delivery nodes get it, and only they can open it.
+/// Builds the document for a sealed smart host credential, named after its Secret. Only delivery
+/// nodes receive it and can open it.
 pub fn credential(of: ResourceId<'_>, sealed: Sealed) -> Document {
     let body = CredentialBody {
         seal: sealed.key_id,
@@ -276,7 +278,7 @@ pub fn credential(of: ResourceId<'_>, sealed: Sealed) -> Document {
     Document::encode(name, of.generation, Audience::Delivery, &body)
 }
 
-/// A smart host for nodes. Its credential is one of the document's own namespace.
+/// Encodes a smart host. Its credential must be in the document's own namespace.
 pub(crate) fn body(host: &SmartHost) -> SmartHostBody {
     let login = host.login.as_ref();
     let secret = login.and_then(|login| login.credential.split_once('/'));
@@ -321,7 +323,7 @@ pub(crate) fn body(host: &SmartHost) -> SmartHostBody {
 /// Decodes a smart host of a RelayDomain in `namespace`.
 ///
 /// # Errors
-/// It cannot be used, and why.
+/// Returns the reason the smart host is unusable.
 pub(crate) fn from_body(body: SmartHostBody, namespace: &str) -> Result<SmartHost, String> {
     let target = body.target.unwrap_or_default();
     let oauth = body.oauth.map(decode_oauth).transpose();

@@ -1,4 +1,4 @@
-//! Documents to a [`Catalog`], as they come and go on a node.
+//! Tracks a node's documents and builds a [`Catalog`] from them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -21,12 +21,12 @@ use crate::target::qualified_name;
 use crate::token_issuer::{self, TokenIssuer};
 use crate::wildcard::{Declarations, DomainDeclaration, EVERY_DOMAIN};
 
-/// The documents that a node has, each already understood. One that it cannot use is refused, and the former one stays.
+/// A node's decoded documents. An unusable update is rejected and the previous version is kept.
 #[derive(Clone, Debug, Default)]
 pub struct Documents {
     clusters: BTreeMap<DocumentKey, Cluster>,
     domains: BTreeMap<DocumentKey, Domain>,
-    /// Domains that are declared no more, for mail that waits; and since when, ms since 1970.
+    /// Removed domains kept for queued mail, with their retirement time in Unix milliseconds.
     retired: BTreeMap<DocumentKey, (Domain, u64)>,
     keys: BTreeMap<DocumentKey, Key>,
     accounts: BTreeMap<DocumentKey, Login>,
@@ -39,7 +39,7 @@ pub struct Documents {
     ca_bundles: BTreeMap<DocumentKey, (CaBundle, bool)>,
 }
 
-/// What documents said before a change that names something of which there is one.
+/// Previous versions of the changed domains and accounts, for rollback on a name conflict.
 #[derive(Default)]
 struct PreviousVersions {
     domains: BTreeMap<DocumentKey, Option<Domain>>,
@@ -47,8 +47,8 @@ struct PreviousVersions {
 }
 
 impl Documents {
-    /// Takes what changed: documents that come in the place of the former ones of their keys, and keys that go. Gives those
-    /// that cannot be used, with why; of these the former ones stay.
+    /// Applies upserts and deletes. Returns the rejected documents with reasons; their previous
+    /// versions are kept.
     pub fn apply_changes(
         &mut self,
         upserts: impl IntoIterator<Item = (DocumentKey, Bytes)>,
@@ -96,7 +96,7 @@ impl Documents {
             DocumentKind::EdgePool | DocumentKind::DeliveryPool => {
                 self.pools
                     .insert(key.clone(), AppliedPool::read(key, body)?);
-                // The first by name counts at every node, in whatever order they came.
+                // Every node uses the first pool by name, regardless of arrival order.
                 let mut same = self.pools.keys().filter(|other| other.kind == key.kind);
                 if let (Some(first), Some(second)) = (same.next(), same.next()) {
                     return Err(format!(
@@ -145,7 +145,7 @@ impl Documents {
         Ok(())
     }
 
-    /// A document is gone.
+    /// Removes a document.
     fn remove(&mut self, key: &DocumentKey) {
         match key.kind {
             DocumentKind::RelayCluster => drop(self.clusters.remove(key)),
@@ -185,7 +185,7 @@ impl Documents {
         self.keys.iter()
     }
 
-    /// What smart hosts are logged in to with, still sealed ([`crate::seal::SealContext::credential`]).
+    /// Returns the sealed smart host credentials ([`crate::seal::SealContext::credential`]).
     pub fn credentials(&self) -> impl Iterator<Item = (&DocumentKey, &Sealed)> {
         self.credentials.iter()
     }
@@ -195,7 +195,7 @@ impl Documents {
         self.sink_secrets.iter()
     }
 
-    /// The questions of nodes, answered; `base` brings what the node's own pool says.
+    /// Builds the catalog. `base` provides the settings of the node's own pool.
     pub fn catalog(&self, base: &Catalog) -> Catalog {
         let mut catalog = Catalog {
             outdated: base.outdated.clone(),
@@ -217,7 +217,7 @@ impl Documents {
             catalog.ca_bundles.insert(name, Some(bundle.clone()));
         }
         catalog.cluster_namespace = self.clusters.keys().next().map(|key| key.namespace.clone());
-        // A cluster has one document; were there two, the first name would count everywhere.
+        // There should be one cluster document. With two, every node uses the first by name.
         if let Some(cluster) = self.clusters.values().next() {
             catalog.resolvers = cluster.resolvers.clone();
             catalog.retry = cluster.retry.clone().unwrap_or_default();
@@ -328,7 +328,7 @@ impl Documents {
         }
     }
 
-    /// Keeps what waiting mail needs of a domain that is declared no more.
+    /// Adds to the catalog the settings that a removed domain's queued mail still needs.
     fn add_retired_domain(&self, catalog: &mut Catalog, former: &Domain, since_ms: u64) {
         let name = &former.domain;
         catalog.removed.add(name, &former.tenant, since_ms);
@@ -344,7 +344,7 @@ impl Documents {
             domain: name.clone(),
             smart_hosts: outbound.smart_hosts.clone(),
         });
-        // Who declares it again for the same tenant says himself whether it is signed.
+        // If the tenant declares the domain again, the new signing settings apply.
         let again = |live: &Domain| {
             let mut outbound_of = live.outbound.iter();
             live.domain == *name && outbound_of.any(|live| live.tenant == outbound.tenant)
@@ -363,8 +363,8 @@ impl Documents {
     }
 }
 
-/// Of two documents of one name the changed one is refused, and what it said before stays. A name may have gone from one to another with
-/// the same change, so this comes at its end.
+/// Rejects each changed document whose name is already taken, restoring its previous version. Runs
+/// after all upserts, since one change may move a name between documents.
 fn reject_duplicates<V>(
     all: &mut BTreeMap<DocumentKey, V>,
     changed: BTreeMap<DocumentKey, Option<V>>,
@@ -396,7 +396,7 @@ fn reject_duplicates<V>(
 fn index_allowed_senders(catalog: &mut Catalog) {
     catalog.allowed_senders.sort_by(|a, b| {
         let specific = b.network.prefix_len().cmp(&a.network.prefix_len());
-        // Who may send as anybody comes last: a client's own domains say more of it.
+        // `*` sorts last, because a client's own domains are more specific.
         let wide = |grant: &AllowedSender| &*grant.principal.domain == EVERY_DOMAIN;
         let specific = specific.then_with(|| wide(a).cmp(&wide(b)));
         specific.then_with(|| {
@@ -433,7 +433,7 @@ mod tests {
         };
         let policies: Vec<TlsPolicy> = targets.iter().map(|target| target.tls).collect();
         assert_eq!(policies, [TlsPolicy::Encrypted, TlsPolicy::Required]);
-        // It does not see `any_certificate`.
+        // An older node ignores `any_certificate`.
         let mut documents = compiled.documents.iter();
         let body = documents.find_map(|document| DomainBody::decode(&*document.body).ok()?.inbound);
         let known: Vec<u32> = body.unwrap().targets.iter().map(|one| one.tls).collect();

@@ -1,4 +1,4 @@
-//! Mail servers that were declared by name or address, and how documents say them.
+//! Declared mail servers and their encoding in documents.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -32,30 +32,30 @@ impl fmt::Display for Host {
 pub struct Target {
     /// The server.
     pub host: Host,
-    /// Its TCP port.
+    /// The server's TCP port.
     pub port: u16,
-    /// Whether mail goes there under TLS.
+    /// TLS policy for this server.
     pub tls: TlsPolicy,
-    /// It speaks LMTP (RFC 2033): it answers for each recipient.
+    /// The server speaks LMTP (RFC 2033), with one reply per recipient.
     pub lmtp: bool,
     /// The bundle that is trusted for this server only, beside the usual roots: a name for
     /// [`crate::Catalog::ca_bundle`].
     pub ca: Option<Arc<str>>,
 }
 
-/// Whether mail goes to a server under TLS.
+/// TLS policy for connections to a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum TlsPolicy {
-    /// Never.
+    /// No TLS.
     Off,
-    /// By STARTTLS where it is offered, without a look at the certificate; else in clear.
+    /// STARTTLS if offered, without verifying the certificate; otherwise plaintext.
     #[default]
     Opportunistic,
-    /// Only by STARTTLS, without a look at the certificate.
+    /// STARTTLS is required, but the certificate is not verified.
     Encrypted,
-    /// Only by STARTTLS, and only to a server whose certificate is that of its host, of a known CA.
+    /// STARTTLS is required, with a certificate for the host from a trusted CA.
     Required,
-    /// As required, but TLS begins with the connection (RFC 8314).
+    /// Like `Required`, but TLS starts with the connection (RFC 8314).
     Implicit,
 }
 
@@ -68,7 +68,8 @@ impl fmt::Display for Target {
     }
 }
 
-/// The host of a target or smart host. Names are checked when they have been resolved.
+/// Parses the host of a target or smart host and rejects forbidden IP addresses. Names are checked
+/// after resolution.
 pub(crate) fn parse_next_hop(text: &str) -> Result<Host, String> {
     let host = parse_host(text)?;
     if let Host::Ip(ip) = host {
@@ -77,12 +78,12 @@ pub(crate) fn parse_next_hop(text: &str) -> Result<Host, String> {
     Ok(host)
 }
 
-/// What nodes call a Secret's credential or CA bundle.
+/// Returns `namespace/secret`, the name of a credential or CA bundle on nodes.
 pub(crate) fn qualified_name(namespace: &str, secret: &str) -> Arc<str> {
     format!("{namespace}/{secret}").into()
 }
 
-/// The bundle that the `caSecretName` of the server at `field` names.
+/// Validates the `caSecretName` of the server at `field` and returns the bundle's name.
 pub(crate) fn parse_ca(
     check: &mut Validator,
     field: &str,
@@ -99,7 +100,7 @@ pub(crate) fn parse_ca(
     Some(qualified_name(namespace, &secret))
 }
 
-/// A server for nodes.
+/// Encodes a server for a document.
 pub(crate) fn target_body(target: &Target) -> TargetBody {
     let port = target.port.into();
     let ca = target.ca.as_deref().and_then(|name| name.split_once('/'));
@@ -121,7 +122,7 @@ pub(crate) fn target_body(target: &Target) -> TargetBody {
 /// Decodes a server of a RelayDomain in `namespace`.
 ///
 /// # Errors
-/// It cannot be used, and why.
+/// Returns the reason the server is unusable.
 pub(crate) fn decode_target(body: &TargetBody, namespace: &str) -> Result<Target, String> {
     let lmtp = body.lmtp_port > 0;
     let port = if lmtp { body.lmtp_port } else { body.port };

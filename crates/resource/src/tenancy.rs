@@ -1,4 +1,4 @@
-//! Whose a domain is, and whose it was when a message was accepted.
+//! Which tenant owns a domain, now and at the time a message was accepted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,23 +7,23 @@ use crate::catalog::Catalog;
 use crate::retired::RETIREMENT_GRACE_MS;
 use crate::wildcard::{covers, owning_declarations};
 
-/// What is known of a message's acceptance.
+/// Details of a message's acceptance that decide which keys may sign it.
 #[derive(Clone, Copy, Debug)]
 pub struct AcceptanceInfo<'a> {
-    /// Who answers for it.
+    /// The tenant responsible for the message.
     pub tenant: &'a str,
-    /// When, ms since 1970.
+    /// Acceptance time in Unix milliseconds.
     pub at_ms: u64,
-    /// The domain of its return path, in lower-case A-labels; empty for the null sender.
+    /// The return path's domain in lowercase A-labels, or empty for the null sender.
     pub sender_domain: &'a str,
 }
 
-/// Declarations that were removed: by their `domain`, then by tenant, the time in ms since 1970.
+/// Removal times of declarations in Unix milliseconds, by domain and then tenant.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RemovedDeclarations(HashMap<Arc<str>, HashMap<Arc<str>, u64>>);
 
 impl RemovedDeclarations {
-    /// The latest removal counts.
+    /// Records a removal, keeping the latest time.
     pub fn add(&mut self, domain: &Arc<str>, tenant: &Arc<str>, at_ms: u64) {
         let of_domain = self.0.entry(domain.clone()).or_default();
         let known = of_domain.entry(tenant.clone()).or_default();
@@ -61,8 +61,8 @@ impl Catalog {
         if live.is_some_and(|live| live.outbound && *live.tenant == *accepted.tenant) {
             return true;
         }
-        // Edges hear of a removal a little later. One that accepted a sender which only this
-        // declaration permitted had not heard yet.
+        // Edges learn of a removal with a delay. If only this declaration permitted the sender, the
+        // accepting edge had stale config.
         let sender = accepted.sender_domain;
         let edge_was_behind =
             covers(declared, sender) && self.outbound_declaration(sender).is_none();

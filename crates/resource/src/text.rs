@@ -1,8 +1,8 @@
-//! Octets of a file to text, whatever editor saved it.
+//! Decodes a file's bytes to text, in any Unicode encoding that editors use.
 
 /// The byte-order mark in UTF-8.
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
-/// DOS programs end a text with it.
+/// The DOS end-of-file character.
 const END_OF_TEXT: char = '\u{1a}';
 
 /// The size limit in bytes of a file that starts with these four bytes. UTF-16 and UTF-32 need
@@ -17,17 +17,18 @@ pub fn file_bytes_max(start: &[u8]) -> u64 {
     crate::parse::FILE_BYTES_MAX as u64 * bytes_per_unit
 }
 
-/// The text of a YAML file in UTF-8, UTF-16 or UTF-32 (YAML 1.2, section 5.2), with plain spaces and line ends.
+/// Decodes a YAML file from UTF-8, UTF-16 or UTF-32 (YAML 1.2, section 5.2), normalizing spaces and
+/// line endings.
 ///
 /// # Errors
-/// It is in none of them: which octet in which line shows it, and what to do.
+/// Returns a message that describes the invalid encoding and how to fix it.
 pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xff, 0xfe, 0, 0, rest @ ..] => utf32(rest, u32::from_le_bytes)?,
         [0, 0, 0xfe, 0xff, rest @ ..] => utf32(rest, u32::from_be_bytes)?,
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        // Without a mark: a YAML file begins with an ASCII character.
+        // Without a byte-order mark, rely on YAML files starting with an ASCII character.
         [1..=255, 0, 1..=255, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
         [0, 1..=255, 0, 1..=255, ..] => utf16(bytes, u16::from_be_bytes)?,
         bytes => utf8(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes))?,
@@ -41,14 +42,15 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     Ok(normalize_whitespace(text.trim_end_matches(END_OF_TEXT)))
 }
 
-/// Spaces that only look like spaces become some, marks without width go, and each line ends with a line feed.
+/// Replaces Unicode spaces with ASCII spaces, removes zero-width marks, and converts line endings
+/// to LF.
 fn normalize_whitespace(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut all = text.chars().peekable();
     while let Some(one) = all.next() {
         match one {
             '\u{a0}' | '\u{2000}'..='\u{200a}' | '\u{202f}' | '\u{3000}' => out.push(' '),
-            // Byte-order marks of files that were put together, and marks of direction that come along from web pages.
+            // Byte-order marks from concatenated files, and direction marks copied from web pages.
             '\u{200b}'
             | '\u{200e}'
             | '\u{200f}'
@@ -101,7 +103,7 @@ fn damaged(encoding: &str) -> String {
     format!("it begins as {encoding} and does not go on as such; save it as UTF-8")
 }
 
-/// The line that comes after these octets.
+/// Returns the line number at the end of `before`.
 fn line(before: &[u8]) -> usize {
     1 + before.iter().filter(|byte| **byte == b'\n').count()
 }

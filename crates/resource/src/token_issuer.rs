@@ -1,4 +1,4 @@
-//! Who issues the tokens of ServiceAccounts, with which pods log in.
+//! The issuer of the ServiceAccount tokens that pods log in with.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,19 +12,19 @@ use crate::encode::{FieldError, ResourceId};
 /// Kubernetes renews a pod's token after a day at the latest, so no pod needs a longer one.
 const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_secs(86_400);
 
-/// Who issues tokens, and what it signs them with.
+/// A token issuer and its signing keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenIssuer {
-    /// As tokens name it.
+    /// The issuer's name, as it appears in tokens.
     pub issuer: Arc<str>,
-    /// Its public keys.
+    /// The issuer's public keys.
     pub keys: Keys,
 }
 
-/// The document of an issuer: `jwks` is the list of its public keys as it publishes them (RFC 7517).
+/// Builds an issuer's document. `jwks` is its published key set (RFC 7517).
 ///
 /// # Errors
-/// No token could be checked with it.
+/// Fails if the issuer could not verify any token.
 pub fn token_issuer(
     of: ResourceId<'_>,
     issuer: &str,
@@ -43,10 +43,10 @@ pub fn token_issuer(
     Ok(Document::encode(key, of.generation, Audience::Edge, &body))
 }
 
-/// What a node makes of it.
+/// Decodes an issuer.
 ///
 /// # Errors
-/// It cannot be used, and why.
+/// Fails if it has no name or no usable key.
 pub(crate) fn from_body(body: TokenIssuerBody) -> Result<TokenIssuer, String> {
     let keys = Keys::parse(&body.jwks).map_err(|error| error.to_string())?;
     match keys.is_empty() || body.issuer.is_empty() {
@@ -61,12 +61,12 @@ pub(crate) fn from_body(body: TokenIssuerBody) -> Result<TokenIssuer, String> {
 }
 
 impl Catalog {
-    /// Tokens that were issued for longer are refused.
+    /// Returns the maximum lifetime of a token that may log in.
     pub fn token_lifetime_max(&self) -> Duration {
         self.token_lifetime_max.unwrap_or(TOKEN_LIFETIME_DEFAULT)
     }
 
-    /// Who issues the tokens with which ServiceAccounts log in; `None`: they cannot.
+    /// Returns the issuer of ServiceAccount tokens, or `None` if token logins are unavailable.
     pub fn token_issuer(&self) -> Option<&TokenIssuer> {
         self.token_issuer.as_ref()
     }

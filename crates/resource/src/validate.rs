@@ -1,4 +1,5 @@
-//! Single values: domain names, hosts, networks, sizes, bounds. Each error text says what to write instead.
+//! Parsers for single values: domain names, hosts, networks, sizes and ranges. Each error message
+//! suggests a fix.
 
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
@@ -8,21 +9,24 @@ use ipnet::IpNet;
 
 use crate::target::Host;
 
-/// Octets of a domain name (RFC 1035 section 2.3.4, less the root's length octet and dot).
+/// Maximum length of a domain name (RFC 1035 section 2.3.4, excluding the root's length byte and
+/// dot).
 pub const DOMAIN_BYTES_MAX: usize = 253;
-/// Octets of a DNS label (RFC 1035 section 2.3.4); names of resources are labels too.
+/// Maximum length of a DNS label (RFC 1035 section 2.3.4). Resource names are labels too.
 const LABEL_BYTES_MAX: usize = 63;
-/// Octets of an address's local part (RFC 5321 section 4.5.3.1.1).
+/// Maximum length of a local part (RFC 5321 section 4.5.3.1.1).
 const LOCAL_PART_BYTES_MAX: usize = 64;
-/// ASCII that no domain has, beside what cannot be seen. Underscores are in use.
+/// ASCII characters forbidden in domains, in addition to invisible ones. Underscores are allowed
+/// because they are in use.
 const NOT_IN_DOMAINS: idna::AsciiDenyList =
     idna::AsciiDenyList::new(true, "!\"#$%&'()*+,/:;<=>?@[\\]^`{|}~");
-/// Octets of a Secret's name. With a namespace it fits into the key of a document ([`crate::document::KEY_BYTES_MAX`]).
+/// Maximum length of a Secret's name, so that it fits in a document key with its namespace
+/// ([`crate::document::KEY_BYTES_MAX`]).
 const SECRET_NAME_BYTES_MAX: usize = 128;
 /// Port of DNS (RFC 1035 section 4.2).
 const DNS_PORT: u16 = 53;
 
-/// A domain name in lower-case A-label form (RFC 5890). The text of an error names the fault.
+/// Parses a domain name to lowercase A-labels (RFC 5890), rejecting underscores.
 pub fn parse_domain(text: &str) -> Result<String, String> {
     let domain = parse_any_domain(text)?;
     match domain.contains('_') {
@@ -33,7 +37,7 @@ pub fn parse_domain(text: &str) -> Result<String, String> {
     }
 }
 
-/// The same for a name that others chose: it may have underscores.
+/// Like `parse_domain`, but allows underscores, for names chosen by third parties.
 pub(crate) fn parse_any_domain(text: &str) -> Result<String, String> {
     let bare = text.strip_suffix('.').unwrap_or(text);
     let ascii = idna::domain_to_ascii_cow(bare.as_bytes(), NOT_IN_DOMAINS)
@@ -44,7 +48,7 @@ pub(crate) fn parse_any_domain(text: &str) -> Result<String, String> {
             ascii.len()
         ));
     }
-    // An underscore is as good as a letter.
+    // Treat an underscore as a letter.
     let is_label = |label: &str| is_label(&label.replace('_', "x"));
     if let Some(label) = ascii.split('.').find(|label| !is_label(label)) {
         return Err(format!(
@@ -54,14 +58,14 @@ pub(crate) fn parse_any_domain(text: &str) -> Result<String, String> {
     if ascii.parse::<IpAddr>().is_ok() {
         return Err(format!("`{text}` is an address, not a domain name"));
     }
-    // Programs disagree on which address that is.
+    // Programs interpret partial IPv4 addresses differently.
     if ascii.contains('.') && !ascii.contains(|c: char| c != '.' && !c.is_ascii_digit()) {
         return Err(format!("`{text}` is no whole address, and no domain name"));
     }
     Ok(ascii.into_owned())
 }
 
-/// A mail address with a plain local part, and its domain as A-labels.
+/// Parses a mail address with an unquoted local part, converting the domain to A-labels.
 pub(crate) fn parse_address(text: &str) -> Result<Arc<str>, String> {
     let wrong = || format!("`{text}` is no mail address; write one like postmaster@example.org");
     let (local, domain) = text.rsplit_once('@').ok_or_else(wrong)?;
@@ -77,8 +81,8 @@ pub(crate) fn parse_address(text: &str) -> Result<Arc<str>, String> {
     Ok(format!("{local}@{}", parse_domain(domain)?).into())
 }
 
-/// A host name or an address, which may stand in brackets. It may have underscores, as containers do, and a final dot is kept: it says
-/// that the name is complete.
+/// Parses a host name or an optionally bracketed IP address. Allows underscores, as in container
+/// names, and keeps a trailing dot, which marks an absolute name.
 pub(crate) fn parse_host(text: &str) -> Result<Host, String> {
     let bare = text
         .strip_prefix('[')
@@ -97,7 +101,7 @@ pub(crate) fn parse_host(text: &str) -> Result<Host, String> {
         })
 }
 
-/// A network that may be trusted: never /0, in its canonical form.
+/// Parses a trusted network, which must be canonical and not /0.
 pub(crate) fn parse_network(text: &str) -> Result<IpNet, String> {
     let Ok(net) = text.parse::<IpNet>() else {
         return Err(match text.parse::<IpAddr>() {
@@ -121,7 +125,8 @@ pub(crate) fn parse_network(text: &str) -> Result<IpNet, String> {
             net.trunc()
         ));
     }
-    // ::ffff:0:0/96 would be a second spelling of 0.0.0.0/0; clients are compared in their IPv4 form.
+    // ::ffff:0:0/96 would be a second spelling of 0.0.0.0/0; clients are compared in their IPv4
+    // form.
     let mapped: ipnet::Ipv6Net = "::ffff:0:0/96".parse().expect("a constant network");
     if let IpNet::V6(v6) = net
         && (mapped.contains(&v6) || v6.contains(&mapped))
@@ -133,7 +138,7 @@ pub(crate) fn parse_network(text: &str) -> Result<IpNet, String> {
     Ok(net)
 }
 
-/// Networks that nobody reaches from outside (RFC 1918, RFC 4193), and the machine itself.
+/// Private networks (RFC 1918, RFC 4193) and loopback.
 pub(crate) const PRIVATE_NETWORKS: [&str; 6] = [
     "10.0.0.0/8",
     "172.16.0.0/12",
@@ -143,7 +148,7 @@ pub(crate) const PRIVATE_NETWORKS: [&str; 6] = [
     "::1/128",
 ];
 
-/// A network whose clients may send passwords in clear.
+/// Parses a network that must be private, as required for cleartext logins.
 pub(crate) fn parse_private_network(text: &str) -> Result<IpNet, String> {
     let network = parse_network(text)?;
     let mut outer = PRIVATE_NETWORKS.iter().filter_map(|one| one.parse().ok());
@@ -156,7 +161,7 @@ pub(crate) fn parse_private_network(text: &str) -> Result<IpNet, String> {
     }
 }
 
-/// A network of proxies that are believed for whom they connect.
+/// Parses a network of trusted proxies.
 pub(crate) fn parse_proxy_network(text: &str) -> Result<IpNet, String> {
     let network = text.parse::<IpNet>();
     if network.is_ok_and(|network| network.prefix_len() == 0) {
@@ -167,7 +172,7 @@ pub(crate) fn parse_proxy_network(text: &str) -> Result<IpNet, String> {
     parse_network(text)
 }
 
-/// `ip` or `ip:port` of a DNS server; IPv6 with or without brackets.
+/// Parses a DNS server as `ip` or `ip:port`. Brackets around a bare IPv6 address are optional.
 pub fn parse_resolver(text: &str) -> Result<SocketAddr, String> {
     let text = text.trim();
     let bare = text
@@ -190,8 +195,7 @@ pub fn parse_resolver(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-/// A Kubernetes quantity of octets, as the API server takes and writes it: `52428800`, `50Mi`, `1.5Gi`, `5e7`. A part of an octet
-/// counts as one.
+/// Parses a Kubernetes quantity such as `52428800`, `50Mi`, `1.5Gi` or `5e7` to bytes, rounding up.
 pub fn parse_quantity(text: &str) -> Result<u64, String> {
     let wrong = || format!("`{text}` is no size; write one like 50Mi");
     let end = text
@@ -217,7 +221,7 @@ pub fn parse_quantity(text: &str) -> Result<u64, String> {
         }
     };
     let (whole, part) = number.split_once('.').unwrap_or((number, ""));
-    // More digits than this are less than an octet of the largest size.
+    // Further digits would be less than one byte even with the largest unit.
     let scale = u32::try_from(part.len()).map_err(|_| wrong())?;
     if scale > 18 || part.contains('.') {
         return Err(wrong());
@@ -230,7 +234,7 @@ pub fn parse_quantity(text: &str) -> Result<u64, String> {
         .ok_or_else(|| format!("`{text}` is too large; write one like 50Mi"))
 }
 
-/// A DNS label: names of resources, namespaces and classes.
+/// Validates a DNS label, as used for resource names, namespaces and classes.
 pub fn parse_label(text: &str) -> Result<String, String> {
     if is_label(text) && !text.bytes().any(|b| b.is_ascii_uppercase()) {
         return Ok(text.into());
@@ -240,8 +244,8 @@ pub fn parse_label(text: &str) -> Result<String, String> {
     ))
 }
 
-/// Name of a Secret whose contents travel as a document of its name; in a directory it names a directory. What is none is not repeated:
-/// it may be the secret itself.
+/// Validates a Secret's name, which also names its document or directory. Errors do not quote the
+/// input, which may be the secret itself.
 pub(crate) fn parse_secret_name(text: &str) -> Result<String, String> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let begins = text.starts_with(|c: char| c.is_ascii_alphanumeric());
@@ -254,7 +258,7 @@ pub(crate) fn parse_secret_name(text: &str) -> Result<String, String> {
     }
 }
 
-/// A number in its bounds.
+/// Checks that `value` is between `min` and `max`, inclusive.
 pub(crate) fn bounded<T: PartialOrd + Display>(value: T, min: T, max: T) -> Result<T, String> {
     if value < min || value > max {
         return Err(format!("{value} is out of bounds; write {min} to {max}"));

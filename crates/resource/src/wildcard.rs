@@ -1,14 +1,15 @@
-//! Declarations for more than one domain: `*.shop.example` is every domain below shop.example, `*` is every domain.
+//! Declarations for more than one domain: `*.shop.example` is every domain below shop.example, `*`
+//! is every domain.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use crate::validate::parse_any_domain;
 
-/// Every domain: who may send as anybody.
+/// The wildcard that matches every domain, allowing any sender.
 pub const EVERY_DOMAIN: &str = "*";
 
-/// What `spec.domain` says, with its domain as lower-case A-labels: `shop.example`, `*.shop.example` or `*`.
+/// Parses `spec.domain` (`shop.example`, `*.shop.example` or `*`) to lowercase A-labels.
 pub fn parse_declared(text: &str) -> Result<String, String> {
     match text.strip_prefix("*.") {
         _ if text == EVERY_DOMAIN => Ok(text.into()),
@@ -23,12 +24,12 @@ pub fn parse_declared(text: &str) -> Result<String, String> {
     }
 }
 
-/// The domain whose DNS zone speaks for a declaration: signing keys and the owner's consent are published there.
+/// Strips a leading `*.`, giving the domain where DKIM keys and the ownership record are published.
 pub fn apex(declared: &str) -> &str {
     declared.strip_prefix("*.").unwrap_or(declared)
 }
 
-/// The wildcards that cover a domain, but for [`EVERY_DOMAIN`], the nearest first.
+/// Returns the wildcards that cover a domain, nearest first, excluding [`EVERY_DOMAIN`].
 pub fn wildcards_of(domain: &str) -> impl Iterator<Item = String> {
     let mut rest = domain;
     std::iter::from_fn(move || {
@@ -37,7 +38,8 @@ pub fn wildcards_of(domain: &str) -> impl Iterator<Item = String> {
     })
 }
 
-/// The declarations that can make a domain a tenant's, the nearest first. `*` is not among them.
+/// Returns the declared names that could give a tenant ownership of a domain, nearest first,
+/// excluding `*`.
 pub(crate) fn owning_declarations(domain: &str) -> impl Iterator<Item = String> {
     let above = wildcards_of(domain).flat_map(|wildcard| {
         let parent = apex(&wildcard).to_owned();
@@ -46,7 +48,7 @@ pub(crate) fn owning_declarations(domain: &str) -> impl Iterator<Item = String> 
     std::iter::once(domain.to_owned()).chain(above)
 }
 
-/// A declaration is for the domain, or for all around it.
+/// Returns true if `declared` is `domain` or a wildcard that covers it.
 pub(crate) fn covers(declared: &str, domain: &str) -> bool {
     let below = declared.strip_prefix("*.");
     let is_below = |above: &str| {
@@ -56,24 +58,25 @@ pub(crate) fn covers(declared: &str, domain: &str) -> bool {
     declared == domain || declared == EVERY_DOMAIN || below.is_some_and(is_below)
 }
 
-/// What one declaration says, as far as others depend on it.
+/// The parts of a domain declaration that affect lookups.
 #[derive(Clone, Debug)]
 pub(crate) struct DomainDeclaration {
     /// `shop.example`, `*.shop.example` or `*`.
     pub domain: Arc<str>,
     pub tenant: Arc<str>,
-    /// It says something of mail to the domain.
+    /// The declaration has inbound settings.
     pub inbound: bool,
-    /// It says something of mail from the domain.
+    /// The declaration has outbound settings.
     pub outbound: bool,
 }
 
-/// Which declaration holds for a domain. A look costs as much as the domain has labels, however many are declared.
+/// Finds the declaration that applies to a domain. A lookup is linear in the domain's labels,
+/// regardless of how many are declared.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Declarations {
-    /// Those of one domain, by it.
+    /// Non-wildcard declarations, by domain.
     exact: HashMap<Arc<str>, DomainDeclaration>,
-    /// Those of all domains below one, by that one; `*` by the empty one.
+    /// Wildcard declarations, by parent domain. `*` has the empty key.
     below: HashMap<Arc<str>, DomainDeclaration>,
 }
 
@@ -89,18 +92,18 @@ impl Declarations {
         };
     }
 
-    /// What was declared that says where mail to a domain goes.
+    /// Returns the declared name that governs mail to `domain`.
     pub fn inbound(&self, domain: &str) -> Option<&Arc<str>> {
         let found = self.nearest(domain, |declared| declared.inbound);
         found.map(|declared| &declared.domain)
     }
 
-    /// What was declared that says who may send from a domain.
+    /// Returns the declared name that governs mail from `domain`.
     pub fn outbound(&self, domain: &str) -> Option<&Arc<str>> {
         self.sender(domain).map(|declared| &declared.domain)
     }
 
-    /// The same with whose it is.
+    /// Returns the declaration that governs mail from `domain`.
     pub fn sender(&self, domain: &str) -> Option<&DomainDeclaration> {
         self.nearest(domain, |declared| declared.outbound)
     }
@@ -110,7 +113,7 @@ impl Declarations {
         self.exact.values().chain(self.below.values())
     }
 
-    /// Those of one domain.
+    /// Returns the non-wildcard declarations.
     pub fn non_wildcard(&self) -> impl Iterator<Item = &DomainDeclaration> {
         self.exact.values()
     }
@@ -120,7 +123,7 @@ impl Declarations {
         owning_declarations(domain).find_map(|declared| self.named(&declared))
     }
 
-    /// The declaration of exactly this.
+    /// Returns the declaration with exactly this name.
     pub fn named(&self, declared: &str) -> Option<&DomainDeclaration> {
         match declared.strip_prefix("*.") {
             _ if declared == EVERY_DOMAIN => self.below.get(""),
@@ -129,8 +132,8 @@ impl Declarations {
         }
     }
 
-    /// The domain itself, else the nearest wildcard above it, that says something of this direction. What a tenant declared is
-    /// its own with all below it: a wildcard of another tenant does not reach over it.
+    /// Returns the exact declaration or nearest wildcard that satisfies `direction`. A wildcard
+    /// never matches a domain, or a subdomain of a domain, that another tenant declares.
     fn nearest(
         &self,
         domain: &str,

@@ -1,4 +1,4 @@
-//! One login, the client's side.
+//! The client side of a SASL exchange.
 
 use std::num::NonZeroU32;
 
@@ -12,35 +12,35 @@ use crate::{Mechanism, Secret, scram};
 /// other tenants' mail. RFC 7677 section 4 recommends at least 4,096.
 const ITERATIONS_MAX: u32 = 100_000;
 
-/// With what we log in.
+/// The credentials that a client logs in with.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Credentials {
     /// A name and a password.
     Password {
-        /// Who.
+        /// The user name.
         username: String,
         /// The password.
         password: Secret,
     },
     /// A name and an access token of OAuth 2.0.
     Token {
-        /// Who.
+        /// The user name.
         username: String,
         /// The token.
         token: Secret,
     },
 }
 
-/// The server's challenge is none of the mechanism, or the server does not know the password that it seems to check.
+/// Why a SASL exchange failed on the client side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ExchangeError {
-    /// It is none of the mechanism.
+    /// The challenge is invalid for the mechanism.
     #[error("the server's challenge is not one of this mechanism")]
     Malformed,
-    /// It accepted a password that it does not know: it is another one than the one that we mean.
+    /// The server did not prove that it knows the password, so it may be an impostor.
     #[error("the server does not prove that it knows the password")]
     Impostor,
-    /// It asks for too much hashing.
+    /// The server requested too many SCRAM iterations.
     #[error(
         "the server asks for {0} SCRAM iterations (limit: {ITERATIONS_MAX}); lower the count on the server"
     )]
@@ -50,12 +50,12 @@ pub enum ExchangeError {
 /// Which of the server's mechanisms a client may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum MechanismSelection {
-    /// Any, the strongest first.
+    /// Any mechanism, strongest first.
     #[default]
     Any,
-    /// Any, but this one first.
+    /// Any mechanism, but this one first.
     Prefer(Mechanism),
-    /// No other than this one.
+    /// Only this mechanism.
     Only(Mechanism),
 }
 
@@ -83,7 +83,7 @@ impl Credentials {
     }
 }
 
-/// One login.
+/// The client's state in one SASL exchange.
 #[derive(Debug)]
 pub struct Exchange {
     state: ClientState,
@@ -91,27 +91,30 @@ pub struct Exchange {
 
 #[derive(Debug)]
 enum ClientState {
-    /// LOGIN: the name, then the password.
+    /// LOGIN: the user name is sent next, then the password.
     SendUsername(String, Secret),
     SendPassword(Secret),
-    /// SCRAM: the server says how to hash.
+    /// SCRAM: waiting for the server-first message, with the salt and iteration count.
     AwaitServerFirst {
         password: Secret,
         bare: String,
         nonce: String,
     },
-    /// SCRAM: the server proves that it knows the password.
+    /// SCRAM: waiting for this server signature.
     AwaitServerFinal(String),
-    /// All was said. A token that is refused is explained in a challenge, which wants an empty response.
+    /// All credentials are sent. A rejected token is explained in a challenge, which expects an
+    /// empty response.
     Sent,
-    /// The same, and the challenge wants one octet (RFC 7628 section 3.2.3).
+    /// OAUTHBEARER: the token is sent. An error challenge expects a one-byte response (RFC 7628
+    /// section 3.2.3).
     BearerSent,
-    /// The server proved it.
+    /// SCRAM: the server signature is verified.
     ServerVerified,
 }
 
 impl Exchange {
-    /// Begins; gives what goes with the AUTH command, if the mechanism has something. `nonce`: printable, by chance, without a comma.
+    /// Starts an exchange and returns the mechanism's initial response, if any. `nonce` must be
+    /// random, printable and free of commas.
     pub fn new(
         mechanism: Mechanism,
         credentials: &Credentials,
@@ -154,13 +157,13 @@ impl Exchange {
         (Exchange { state }, initial.map(String::into_bytes))
     }
 
-    /// The response to the server's next challenge.
+    /// Returns the response to the server's next challenge.
     ///
     /// # Errors
-    /// There is none: the login failed.
+    /// Fails if the challenge is invalid or the server's proof is wrong.
     pub fn challenge(&mut self, bytes: &[u8]) -> Result<Vec<u8>, ExchangeError> {
         match std::mem::replace(&mut self.state, ClientState::Sent) {
-            // What it asks for is not looked at: some servers write it in other words.
+            // Ignore the prompt text, which varies between servers.
             ClientState::SendUsername(username, password) => {
                 self.state = ClientState::SendPassword(password);
                 Ok(username.into_bytes())
@@ -186,10 +189,10 @@ impl Exchange {
         }
     }
 
-    /// The server said that we are logged in.
+    /// Completes the exchange after the server reports success.
     ///
     /// # Errors
-    /// It never proved that it knows the password, though the mechanism has it.
+    /// Fails if the mechanism requires a server proof and none was verified.
     pub fn finish(&self) -> Result<(), ExchangeError> {
         match self.state {
             ClientState::AwaitServerFirst { .. } | ClientState::AwaitServerFinal(_) => {
@@ -244,7 +247,7 @@ mod tests {
         }
     }
 
-    /// Both sides talk; true: the server accepted, and the client believes it.
+    /// Runs an exchange, and returns whether both sides consider it successful.
     fn log_in(mechanism: Mechanism, credentials: &Credentials, verifiers: &[Verifier]) -> bool {
         let (mut client, initial) = Exchange::new(mechanism, credentials, "c1ient");
         let mut server = server::Exchange::new(mechanism);
@@ -284,7 +287,7 @@ mod tests {
     #[test]
     fn client_and_server_interoperate() {
         let of = |password| Verifier::from_password(password, [9; SALT_BYTES]);
-        // While a password is changed both count.
+        // Both passwords are valid during a rotation.
         let verifiers = [of("new"), of("old")];
         for mechanism in [Mechanism::ScramSha256, Mechanism::Plain, Mechanism::Login] {
             for (password, good) in [("new", true), ("old", true), ("older", false)] {

@@ -21,23 +21,24 @@ mod verifier;
 pub use secret::Secret;
 pub use verifier::{ITERATIONS, SALT_BYTES, Verifier, VerifierError};
 
-/// How a client logs in.
+/// A SASL mechanism.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 pub enum Mechanism {
     /// Proves a password without sending it (RFC 7677).
     ScramSha256,
     /// Name and password (RFC 4616).
     Plain,
-    /// Name and password in two steps; obsolete, and all that many old programs know.
+    /// User name and password in two steps. Obsolete, but the only one that many old clients
+    /// support.
     Login,
     /// A token in place of a password (RFC 7628).
     OAuthBearer,
-    /// The same as Google and Microsoft had it before the RFC.
+    /// Google's and Microsoft's token mechanism, which predates RFC 7628.
     XOAuth2,
 }
 
 impl Mechanism {
-    /// All of them, the best first.
+    /// All mechanisms, in order of preference.
     pub const ALL: [Mechanism; 5] = [
         Mechanism::ScramSha256,
         Mechanism::Plain,
@@ -46,7 +47,7 @@ impl Mechanism {
         Mechanism::XOAuth2,
     ];
 
-    /// As it stands in the reply to EHLO.
+    /// Returns the name used in the EHLO reply.
     pub fn name(self) -> &'static str {
         match self {
             Mechanism::ScramSha256 => "SCRAM-SHA-256",
@@ -57,7 +58,7 @@ impl Mechanism {
         }
     }
 
-    /// By its name in any letter case.
+    /// Parses a mechanism name, ignoring case.
     pub fn parse(name: &str) -> Option<Mechanism> {
         let mut all = Mechanism::ALL.into_iter();
         all.find(|one| one.name().eq_ignore_ascii_case(name))
@@ -70,8 +71,8 @@ impl std::fmt::Display for Mechanism {
     }
 }
 
-/// Prepares a name or password so that each way of typing it gives the same octets (RFC 4013). What the RFC forbids is taken as it is:
-/// a client that does not know the RFC sends it so too.
+/// Normalizes a name or password with SASLprep (RFC 4013). Prohibited input is used unchanged, as a
+/// client without SASLprep would send it.
 fn saslprep_or_raw(text: &str) -> std::borrow::Cow<'_, str> {
     stringprep::saslprep(text).unwrap_or(std::borrow::Cow::Borrowed(text))
 }

@@ -1,4 +1,4 @@
-//! Challenges and responses as they stand in a line of SMTP (RFC 4954 section 4).
+//! Base64 encoding of SASL challenges and responses in SMTP (RFC 4954 section 4).
 
 use base64::Engine;
 use base64::alphabet::STANDARD;
@@ -9,7 +9,7 @@ use zeroize::Zeroizing;
 
 use crate::Secret;
 
-/// Devices that leave the padding out, or fill it with ones, mean no other password.
+/// Tolerates missing padding and non-zero trailing bits, which some devices send.
 const LENIENT: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new()
@@ -17,12 +17,12 @@ const LENIENT: GeneralPurpose = GeneralPurpose::new(
         .with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// For the line. Whoever reads the line has the password, so it is a secret too.
+/// Encodes bytes as base64. The result is a `Secret`, because it may reveal a password.
 pub fn encode(bytes: &[u8]) -> Secret {
     BASE64_STANDARD.encode(bytes).into()
 }
 
-/// From the line; `None`: it is no base64.
+/// Decodes a line. Returns `None` if it is invalid base64.
 pub fn decode(text: &str) -> Option<Zeroizing<Vec<u8>>> {
     LENIENT.decode(text.trim_ascii()).ok().map(Zeroizing::new)
 }

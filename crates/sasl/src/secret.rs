@@ -4,12 +4,12 @@ use std::fmt;
 
 use zeroize::Zeroizing;
 
-/// A password or token: shown by nothing, and wiped when dropped.
+/// A password or token that is redacted in `Debug` output and zeroed on drop.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Secret(Zeroizing<String>);
 
 impl Secret {
-    /// The text, for who uses it.
+    /// Returns the secret text.
     pub fn expose(&self) -> &str {
         &self.0
     }

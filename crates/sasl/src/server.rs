@@ -11,34 +11,35 @@ use base64::prelude::BASE64_STANDARD;
 
 use crate::{Mechanism, Secret, Verifier, scram};
 
-/// Octets of a client's nonce and of a name: far above what clients send, so that nothing large is kept of who is not logged in.
+/// Maximum bytes of a client nonce or user name. Far above real values; bounds the memory held for
+/// unauthenticated clients.
 const FIELD_BYTES_MAX: usize = 1024;
 
-/// What only the outside can say of a login.
+/// A credential lookup or check that the caller must perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Login {
-    /// Is this the password of this name?
+    /// Check this user's password.
     Password {
-        /// Who.
+        /// The user name.
         username: String,
         /// The password.
         password: Secret,
     },
-    /// What is kept of the passwords of this name? Of a name that does not exist a [`Verifier::decoy`].
+    /// Look up this user's password verifiers. Use a [`Verifier::decoy`] for an unknown user.
     Verifiers {
-        /// Who.
+        /// The user name.
         username: String,
     },
-    /// Whoever has this name proved that it knows the password, or did not: may it go on?
+    /// Decide the login after the SCRAM proof was checked.
     Proven {
-        /// Who.
+        /// The user name.
         username: String,
-        /// What is kept of the password that it proved; `None`: it proved none.
+        /// The verifier that the proof matched, or `None` if it matched none.
         proven: Option<Verifier>,
     },
-    /// Is this token good?
+    /// Check this bearer token.
     Token {
-        /// Who, if the client says it.
+        /// The user name, or empty if the client gave none.
         username: String,
         /// The token.
         token: Secret,
@@ -46,7 +47,7 @@ pub enum Login {
 }
 
 impl Login {
-    /// Who wants to log in; empty: a token says it.
+    /// Returns the user name. Empty if only the token identifies the user.
     pub fn username(&self) -> &str {
         match self {
             Login::Password { username, .. }
@@ -57,7 +58,7 @@ impl Login {
     }
 }
 
-/// What comes next.
+/// The next step of a server-side SASL exchange.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
     /// Send this to the client, and wait for its response.
@@ -66,16 +67,16 @@ pub enum Step {
     Ask(Login),
     /// The client is logged in.
     Accepted,
-    /// It is not; the outside said why.
+    /// The login is rejected. The caller supplies the reason.
     Refused,
 }
 
-/// A response that the mechanism does not know.
+/// The client's response is invalid for the mechanism.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the response is not one of this mechanism")]
 pub struct Malformed;
 
-/// One login.
+/// The server's state in one SASL exchange.
 #[derive(Debug)]
 pub struct Exchange {
     mechanism: Mechanism,
@@ -84,19 +85,19 @@ pub struct Exchange {
 
 #[derive(Debug)]
 enum ServerState {
-    /// Nothing came yet.
+    /// No response has been received yet.
     Initial,
     /// LOGIN: the password comes next.
     AwaitPassword(String),
-    /// A question is open.
+    /// Waiting for the caller to check a password or token.
     AwaitDecision,
-    /// SCRAM: the question is what is kept of the passwords.
+    /// SCRAM: waiting for the caller to supply verifiers.
     AwaitVerifiers(ClientFirst),
     /// SCRAM: the proof comes next.
     Proving(Box<Proving>),
-    /// SCRAM: the question is whether who proved it may go on. What the client hears if so.
+    /// SCRAM: waiting for the caller's decision. Holds the server-final message to send on success.
     Proved(String),
-    /// The client answers our last word with nothing.
+    /// Waiting for the client to acknowledge the final challenge.
     Ending {
         accepted: bool,
     },
@@ -117,19 +118,20 @@ struct Proving {
     username: String,
     header: String,
     nonce: String,
-    /// The messages before the last one, with their commas.
+    /// The start of the AuthMessage: the first two messages, each followed by a comma.
     auth_message_prefix: String,
     verifiers: Vec<Verifier>,
 }
 
 impl Exchange {
-    /// The client chose this mechanism. What follows is its initial response, if it sent one, else [`Exchange::opening`].
+    /// Starts an exchange. Next, pass in the client's initial response, or send
+    /// [`Exchange::opening`] if there was none.
     pub fn new(mechanism: Mechanism) -> Exchange {
         let state = ServerState::Initial;
         Exchange { mechanism, state }
     }
 
-    /// What a client hears first that sent no initial response.
+    /// Returns the first challenge for a client that sent no initial response.
     pub fn opening(&self) -> Vec<u8> {
         match self.mechanism {
             Mechanism::Login => b"Username:".into(),
@@ -142,10 +144,10 @@ impl Exchange {
         self.mechanism
     }
 
-    /// The client's next response.
+    /// Processes the client's next response.
     ///
     /// # Errors
-    /// The mechanism does not know it: the exchange is over.
+    /// Fails, and ends the exchange, if the response is invalid for the mechanism.
     pub fn response(&mut self, bytes: &[u8]) -> Result<Step, Malformed> {
         let state = std::mem::replace(&mut self.state, ServerState::Ended);
         let text = std::str::from_utf8(bytes).map_err(|_| Malformed)?;
@@ -176,7 +178,7 @@ impl Exchange {
                 self.state = ServerState::Proved(end);
                 Ok(Step::Ask(login))
             }
-            // Whatever it says: OAUTHBEARER sends one octet, the others none.
+            // Ignore the content: OAUTHBEARER sends one byte, the others none.
             (ServerState::Ending { accepted: true }, _) => Ok(Step::Accepted),
             (ServerState::Ending { accepted: false }, _) => Ok(Step::Refused),
             _ => Err(Malformed),
@@ -188,8 +190,9 @@ impl Exchange {
         Ok(Step::Ask(login))
     }
 
-    /// Answers [`Login::Verifiers`], with at least one. Passwords of an account that has two are told apart by the proof, if their
-    /// verifiers share a salt; else the first one counts. `nonce`: printable, by chance, without a comma.
+    /// Answers [`Login::Verifiers`] with at least one verifier. Only those that share the first
+    /// one's salt are checked against the proof. `nonce` must be random, printable and free of
+    /// commas.
     pub fn verifiers(&mut self, mut verifiers: Vec<Verifier>, nonce: &str) -> Step {
         let state = std::mem::replace(&mut self.state, ServerState::Ended);
         let (ServerState::AwaitVerifiers(first), Some(one)) = (state, verifiers.first().cloned())
@@ -209,7 +212,7 @@ impl Exchange {
         Step::Challenge(message.into())
     }
 
-    /// The outside said yes.
+    /// Continues after the caller accepted the credentials.
     pub fn accepted(&mut self) -> Step {
         match std::mem::replace(&mut self.state, ServerState::Ended) {
             ServerState::AwaitDecision => Step::Accepted,
@@ -221,12 +224,12 @@ impl Exchange {
         }
     }
 
-    /// The outside said no.
+    /// Continues after the caller rejected the credentials.
     pub fn refused(&mut self) -> Step {
         let asked = matches!(self.state, ServerState::AwaitDecision);
         self.state = ServerState::Ended;
         match self.mechanism {
-            // RFC 7628 section 3.2.2: the client hears why, and says that it did.
+            // RFC 7628 section 3.2.2: send the error as a challenge, which the client acknowledges.
             Mechanism::OAuthBearer if asked => {
                 self.state = ServerState::Ending { accepted: false };
                 Step::Challenge(br#"{"status":"invalid_token"}"#.into())
@@ -240,7 +243,8 @@ impl Exchange {
     }
 }
 
-/// RFC 4616 section 2. Nobody acts for anybody else here, so the name to act for is the client's own or none.
+/// Parses a PLAIN response (RFC 4616 section 2). Impersonation is unsupported, so the authorization
+/// identity must be empty or the user's own.
 fn plain(text: &str) -> Result<Login, Malformed> {
     let mut parts = text.split('\0');
     let parts = (parts.next(), parts.next(), parts.next(), parts.next());
@@ -260,7 +264,8 @@ fn is_own(authzid: &str, username: &str) -> bool {
     authzid.is_empty() || authzid == username
 }
 
-/// RFC 7628 section 3.1: `n,a=ann@shop.example,^Ahost=…^Aauth=Bearer …^A^A`; XOAUTH2: `user=ann@shop.example^Aauth=Bearer …^A^A`.
+/// RFC 7628 section 3.1: `n,a=ann@shop.example,^Ahost=…^Aauth=Bearer …^A^A`; XOAUTH2:
+/// `user=ann@shop.example^Aauth=Bearer …^A^A`.
 fn bearer(text: &str, mechanism: Mechanism) -> Result<Login, Malformed> {
     let mut fields = text.split('\x01');
     let username = match mechanism {
@@ -295,7 +300,7 @@ impl ClientFirst {
     fn parse(text: &str) -> Option<ClientFirst> {
         let (header, authzid, bare) = scram::split_gs2(text)?;
         let mut parts = bare.split(',');
-        // `m=` would come first: an extension that must be understood.
+        // A mandatory extension (`m=`) would come first, and so fails here.
         let username = scram::unescape(scram::attribute(parts.next(), "n")?)?;
         let nonce = scram::attribute(parts.next(), "r")?;
         let fits = |word: &str| !word.is_empty() && word.len() <= FIELD_BYTES_MAX;
@@ -310,7 +315,8 @@ impl ClientFirst {
 }
 
 impl Proving {
-    /// What to ask, and what the client hears if the answer is yes.
+    /// Checks the client-final message. Returns the question for the caller and the server-final
+    /// message.
     fn check(self, text: &str) -> Option<(Login, String)> {
         let (without, proof) = text.rsplit_once(",p=")?;
         let mut parts = without.split(',');

@@ -1,4 +1,5 @@
-//! What a server keeps of a password: enough to check it, and of no use to who steals it but for guessing.
+//! Stored password verifiers. A verifier can check a password, but a thief can only use it for
+//! guessing.
 
 use std::fmt;
 use std::num::NonZeroU32;
@@ -10,19 +11,20 @@ use base64::prelude::BASE64_STANDARD;
 
 use crate::saslprep_or_raw;
 
-/// Octets of a salt.
+/// Length of a generated salt in bytes.
 pub const SALT_BYTES: usize = 16;
-/// How often a password is hashed: a millisecond or two of CPU for each login, and as much for each guess of who stole a verifier.
-/// RFC 7677 section 4 asks for 4,096 at least.
+/// PBKDF2 iterations for new verifiers: one or two milliseconds of CPU per login or offline guess.
+/// RFC 7677 section 4 asks for at least 4,096.
 pub const ITERATIONS: u32 = 10_000;
-/// What others may have chosen, at most: some 0.2 s of CPU for a login.
+/// Maximum iterations of an imported verifier: about 0.2 s of CPU per login.
 const ITERATIONS_MAX: u32 = 1_000_000;
-/// Octets of a salt that others chose.
+/// Maximum salt length of an imported verifier, in bytes.
 const SALT_BYTES_MAX: usize = 64;
-/// Before the parts of a verifier's text (RFC 5803).
+/// The prefix of a verifier's text form (RFC 5803).
 const SCHEME: &str = "SCRAM-SHA-256";
 
-/// What a server keeps of a password (RFC 5802 section 2.2). Its text is that of RFC 5803, which PostgreSQL uses too.
+/// A stored SCRAM password verifier (RFC 5802 section 2.2). Its text form follows RFC 5803, as in
+/// PostgreSQL.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Verifier {
     pub(crate) iterations: NonZeroU32,
@@ -31,10 +33,10 @@ pub struct Verifier {
     pub(crate) server_key: [u8; 32],
 }
 
-/// A text is no verifier.
+/// Error from parsing a verifier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VerifierError {
-    /// It is something else, perhaps a password.
+    /// The text is not a verifier; it may be a plain password.
     #[error("it is no SCRAM-SHA-256 verifier; `postroad account` makes one")]
     Malformed,
     /// Checking it would take too much CPU.
@@ -43,7 +45,7 @@ pub enum VerifierError {
 }
 
 impl Verifier {
-    /// Of a password, with a salt by chance.
+    /// Derives a verifier from a password and a random salt.
     pub fn from_password(password: &str, salt: [u8; SALT_BYTES]) -> Verifier {
         let iterations = NonZeroU32::new(ITERATIONS).unwrap_or(NonZeroU32::MIN);
         let salted = salted(password, &salt, iterations);
@@ -55,14 +57,15 @@ impl Verifier {
         }
     }
 
-    /// The password is the one that this was made of.
+    /// Returns whether `password` matches this verifier.
     pub fn verifies(&self, password: &str) -> bool {
         let salted = salted(password, &self.salt, self.iterations);
         constant_time::verify_slices_are_equal(&stored_key(&salted), &self.stored_key).is_ok()
     }
 
-    /// One that no password fits, for an account that does not exist: it is always the same for a name, and checking it takes as long as
-    /// for any other. `key` is the server's own, by chance.
+    /// Returns a verifier that matches no password, for an account that does not exist. It is
+    /// stable per name and takes as long to check as a real one. `key` is the server's random
+    /// secret.
     ///
     /// Pass the name in the form by which accounts are looked up. If two spellings shared a decoy
     /// but not an account, comparing their salts would show whether the account exists.
@@ -81,12 +84,13 @@ impl Verifier {
         self.iterations.get() > ITERATIONS
     }
 
-    /// A client that logs in by SCRAM can be checked against both at once.
+    /// Returns whether both verifiers have the same salt and iteration count, so that one SCRAM
+    /// exchange can check both.
     pub fn shares_salt(&self, other: &Verifier) -> bool {
         (&self.salt, self.iterations) == (&other.salt, other.iterations)
     }
 
-    /// The salt, to make the next password's verifier with; `None`: it has another length than ours.
+    /// Returns the salt, for reuse with the next password. `None` if it has a nonstandard length.
     pub fn salt(&self) -> Option<[u8; SALT_BYTES]> {
         self.salt.as_slice().try_into().ok()
     }
@@ -143,7 +147,7 @@ impl fmt::Display for Verifier {
     }
 }
 
-/// Whoever has a verifier can try passwords against it.
+/// Omits the contents, because a verifier allows offline guessing.
 impl fmt::Debug for Verifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Verifier")
@@ -200,7 +204,7 @@ mod tests {
     fn verifier_matches_only_its_password() {
         let verifier = Verifier::from_password("pässword", [7; SALT_BYTES]);
         assert!(verifier.verifies("pässword"));
-        // Typed with a combining mark, and with a space that is none of ASCII's.
+        // The same password typed with a combining mark.
         assert!(verifier.verifies("pa\u{308}ssword"));
         assert!(!verifier.verifies("Pässword") && !verifier.verifies(""));
         let text = verifier.to_string();
@@ -208,7 +212,8 @@ mod tests {
         assert_eq!(text.parse(), Ok(verifier));
     }
 
-    /// `SELECT rolpassword` of a PostgreSQL role whose password is `pencil`, made of the salt and keys of RFC 7677 section 3.
+    /// `SELECT rolpassword` of a PostgreSQL role whose password is `pencil`, made of the salt and
+    /// keys of RFC 7677 section 3.
     #[test]
     fn parses_postgresql_verifiers() {
         let salt = "W22ZaJ0SNY7soEsUEjb6gQ==";

@@ -54,17 +54,17 @@ pub use types::{
 pub struct Session {
     config: Arc<Config>,
     state: ClientState,
-    /// The latest instant that was told.
+    /// The latest time passed in by the driver.
     now: Instant,
     deadline: Instant,
     input: BytesMut,
     parser: ReplyParser,
     reply_lines: usize,
-    /// The first line that was no reply, since the last one that was.
+    /// The first non-reply line since the last complete reply.
     noise: Option<String>,
     /// Commands that are still to be sent.
     commands: VecDeque<Step>,
-    /// What the replies on their way answer.
+    /// Steps that await a reply, in order.
     expected: VecDeque<Step>,
     output: Vec<u8>,
     pending: VecDeque<Output>,
@@ -73,13 +73,13 @@ pub struct Session {
     tls: bool,
     login: Option<Login>,
     current: Option<ActiveTransaction>,
-    /// The next hop still holds a transaction that we gave up.
+    /// Whether the next hop still has an abandoned transaction, which needs RSET.
     needs_reset: bool,
     /// See [`Session::pipelining_failed`].
     pipelining_failed: bool,
 }
 
-/// What waits to be written may hold a password.
+/// Omits the output buffer, which may contain a password.
 impl fmt::Debug for Session {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("Session");
@@ -92,21 +92,23 @@ impl fmt::Debug for Session {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum ClientState {
-    /// A reply is waited for.
+    /// Waiting for a reply.
     AwaitingReply,
-    /// [`Question::Next`] is open.
+    /// Waiting for the answer to [`Question::Next`].
     Idle,
-    /// [`Question::Body`] is open.
+    /// Waiting for the answer to [`Question::Body`].
     Content,
-    /// [`Question::ConfirmFinalDot`] is open; what is in `output` leaves together with the dot.
+    /// Waiting for the answer to [`Question::ConfirmFinalDot`]. `output` is held back and sent with
+    /// the final dot.
     AtDot,
-    /// The TLS handshake is under way. What arrives meanwhile is no SMTP.
+    /// The TLS handshake is in progress, and input is ignored.
     TlsHandshake,
-    /// Nothing is read or said any more.
+    /// The session has ended.
     Closed,
 }
 
-/// What a reply answers. RCPT and, in LMTP, the end of content carry the recipient's position.
+/// A protocol step that expects a reply. RCPT and LMTP's end of content carry the recipient's
+/// index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
     Greeting,
@@ -123,13 +125,13 @@ enum Step {
     /// The end of content: the dot, or BDAT with LAST.
     FinalDot,
     FinalDotFor(usize),
-    /// The end of content that has no recipients (RFC 2920 3.1).
+    /// The final dot of an empty message, sent when no recipient was accepted (RFC 2920 3.1).
     LoneDot,
     Quit,
 }
 
 impl Session {
-    /// We are connected, and wait for the greeting.
+    /// Creates a session for a new connection, waiting for the greeting.
     pub fn new(config: Arc<Config>, now: Instant) -> Session {
         Session {
             state: ClientState::AwaitingReply,
@@ -153,7 +155,8 @@ impl Session {
         }
     }
 
-    /// The same over a connection whose TLS handshake is done: implicit TLS (RFC 8314 section 3).
+    /// Creates a session for a connection with implicit TLS (RFC 8314 section 3), after its
+    /// handshake.
     pub fn over_tls(config: Arc<Config>, now: Instant) -> Session {
         Session {
             tls: true,
@@ -161,20 +164,23 @@ impl Session {
         }
     }
 
-    /// What arrived, and when. A driver that cannot drain yet, because it still writes, may feed on: what is kept has a bound.
+    /// Feeds received bytes to the session. The driver may keep feeding while it is still writing
+    /// and cannot drain; buffering is bounded.
     pub fn feed(&mut self, bytes: Bytes, now: Instant) {
         self.now = now;
         if matches!(self.state, ClientState::Closed | ClientState::TlsHandshake) {
             return;
         }
         self.input.extend_from_slice(&bytes);
-        // Replies to what was asked leave it here, however many they are; what answers nothing ends the session.
+        // Parse now to bound the buffer. Expected replies are consumed, and an unsolicited one ends
+        // the session.
         if self.input.len() > limits::REPLY_INPUT_BYTES_MAX {
             while self.step() {}
         }
     }
 
-    /// The connection ended, by the peer or by an error: `reason` is for people. What was fed before counts.
+    /// Reports that the connection was closed or failed, with a human-readable `reason`. Input that
+    /// was already fed is processed first.
     pub fn connection_lost(&mut self, reason: &str, now: Instant) {
         self.now = now;
         while self.step() {}
@@ -184,10 +190,11 @@ impl Session {
         );
     }
 
-    /// What the driver brings. An answer to no open question changes nothing.
+    /// Delivers the driver's answer to the pending question. Ignored if it matches no pending
+    /// question.
     pub fn answer(&mut self, answer: Answer, now: Instant) {
         self.now = now;
-        // What the next hop said while the question was open goes first: a refusal in the middle of content ends it there.
+        // Process buffered replies first: a rejection during content ends the transfer.
         while matches!(self.state, ClientState::Content | ClientState::AtDot) && self.step() {}
         match (self.state, answer) {
             (ClientState::Idle, Answer::Send(transaction)) => self.begin(*transaction),
@@ -210,12 +217,13 @@ impl Session {
         }
     }
 
-    /// What time it is. A deadline that has passed ends the session.
+    /// Advances the clock, and ends the session if its deadline has passed.
     pub fn tick(&mut self, now: Instant) {
         self.now = now;
         if now >= self.deadline && !matches!(self.state, ClientState::Idle | ClientState::Closed) {
             self.output.clear();
-            // One that answers not even the first command is only slow, and so is one that stalls within content.
+            // A timeout on the first command or during content indicates a slow server, not broken
+            // pipelining.
             let is_slow = matches!(self.stage(), Stage::Mail | Stage::Body);
             self.pipelining_failed = self.awaits_multiple_replies() && !is_slow;
             self.fail_without_reply(
@@ -225,7 +233,7 @@ impl Session {
         }
     }
 
-    /// What is to be done next.
+    /// Returns the next action for the driver.
     pub fn drain(&mut self) -> Output {
         loop {
             if let Some(output) = self.pending.pop_front() {
@@ -246,7 +254,7 @@ impl Session {
         }
     }
 
-    /// What the next hop offered in its reply to EHLO.
+    /// Returns the extensions advertised in the EHLO reply.
     pub fn extensions(&self) -> &Extensions {
         &self.extensions
     }
@@ -256,8 +264,8 @@ impl Session {
         self.tls
     }
 
-    /// Commands went out together, and what came back does not answer them one by one: silence, or a line that is no reply. A
-    /// next hop that offers PIPELINING and cannot do it takes them without.
+    /// Returns whether pipelined commands got a timeout or a malformed line instead of their
+    /// replies. A next hop with broken PIPELINING can be retried without it.
     pub fn pipelining_failed(&self) -> bool {
         self.pipelining_failed
     }
@@ -267,12 +275,13 @@ impl Session {
         self.state == ClientState::Idle
     }
 
-    /// Whether the session has ended, so that nothing more is read, and nobody waits for what is still to be written.
+    /// Returns whether the session has ended. Nothing more is read, and pending writes no longer
+    /// matter.
     pub fn is_closed(&self) -> bool {
         self.state == ClientState::Closed
     }
 
-    /// One line of input. False: there is none.
+    /// Processes one line of input. Returns false if there is none.
     fn step(&mut self) -> bool {
         if self.state == ClientState::Closed {
             return false;
@@ -301,7 +310,8 @@ impl Session {
                 self.noise = None;
                 self.reply(reply);
             }
-            // While one reply is awaited none can be taken for another's: what stands before it is passed over.
+            // With at most one reply outstanding, replies cannot be mismatched, so non-reply lines
+            // are skipped.
             Err(ReplyError::NotAReply)
                 if !self.awaits_multiple_replies() || line.trim_ascii().is_empty() =>
             {
@@ -312,12 +322,14 @@ impl Session {
         true
     }
 
-    /// The start of the first line since the last reply that was not SMTP, escaped. For the administrator's log only.
+    /// The start of the first line since the last reply that was not SMTP, escaped. For the
+    /// administrator's log only.
     pub fn noise(&self) -> Option<&str> {
         self.noise.as_deref()
     }
 
-    /// A warning, a banner, another protocol. A greeting that is to follow comes soon.
+    /// Records a non-reply line, such as a warning, banner or another protocol. Shortens the
+    /// greeting timeout, because a real greeting would follow soon.
     fn record_non_reply_line(&mut self, line: &[u8]) {
         if self.noise.is_none() && !line.is_empty() {
             let line = String::from_utf8_lossy(&line[..line.len().min(NOISE_BYTES_SHOWN)]);
@@ -328,7 +340,7 @@ impl Session {
         }
     }
 
-    /// Commands went out together, and more than one has no reply yet.
+    /// Returns whether more than one pipelined command awaits a reply.
     fn awaits_multiple_replies(&self) -> bool {
         self.extensions.pipelining && self.current.is_some() && self.expected.len() > 1
     }
@@ -341,7 +353,8 @@ impl Session {
         );
     }
 
-    /// Sends what may be sent now.
+    /// Sends queued commands once no reply is outstanding: all of them with PIPELINING, otherwise
+    /// one.
     fn send_commands(&mut self) {
         let at_once = if self.extensions.pipelining {
             self.commands.len()
@@ -361,7 +374,7 @@ impl Session {
         }
     }
 
-    /// The time for the next reply begins.
+    /// Starts the timeout for the next expected reply.
     fn await_reply(&mut self) {
         let timeouts = &self.config.timeouts;
         let time = match self.expected.front() {
@@ -373,7 +386,7 @@ impl Session {
             Some(Step::Mail) => timeouts.mail,
             Some(Step::Rcpt(_)) => timeouts.rcpt,
             Some(Step::Data) => timeouts.data,
-            // The chunk may still have to leave.
+            // The chunk may not have been written yet.
             Some(Step::Chunk) => timeouts.block + timeouts.data,
             Some(Step::FinalDot | Step::FinalDotFor(_) | Step::LoneDot) => timeouts.final_dot,
             Some(Step::Quit) => timeouts.quit,
@@ -381,7 +394,7 @@ impl Session {
         self.deadline = self.now + time;
     }
 
-    /// Where the conversation stands.
+    /// Returns the current stage of the session.
     fn stage(&self) -> Stage {
         match (self.expected.front(), self.state) {
             (Some(Step::Greeting), _) => Stage::Greeting,
@@ -399,13 +412,14 @@ impl Session {
         }
     }
 
-    /// The session cannot go on, by nobody's reply.
+    /// Ends the session with a failure that has no reply from the next hop.
     fn fail_without_reply(&mut self, enhanced: EnhancedCode, mut text: String) {
         if self.state == ClientState::Closed {
             return;
         }
         let stage = self.stage();
-        // Not the line itself: tenants read this text, and may have pointed us at any service.
+        // Do not quote the line: tenants see this text, and may have pointed the relay at any
+        // service.
         if self.noise.is_some() {
             text += "; it sent a line that is not SMTP";
         }
@@ -419,12 +433,13 @@ impl Session {
         });
     }
 
-    /// The next hop's own words.
+    /// Builds a failure from the next hop's reply.
     fn failure_from_reply(&self, reply: Reply, stage: Stage) -> Failure {
         Failure::from_reply(reply, stage, self.config.next_hop)
     }
 
-    /// Ends the session: the failure is that of the transaction on its way, or of the session itself.
+    /// Ends the session, reporting `failure` for the current transaction or, without one, for the
+    /// session.
     fn end(&mut self, failure: Failure) {
         let failure = self.take_login_refusal().unwrap_or(failure);
         if let Some(current) = self.current.take() {
@@ -440,7 +455,8 @@ impl Session {
         self.commands.clear();
         self.expected.clear();
         self.input.clear();
-        // Whoever answered would wait for an outcome that nothing brings.
+        // Drop pending questions, or the driver would answer and wait for an outcome that never
+        // comes.
         self.pending
             .retain(|output| !matches!(output, Output::Ask(_)));
         self.state = ClientState::Closed;
@@ -454,8 +470,8 @@ impl Session {
     }
 }
 
-/// Octets of a line that is no reply that are shown to people.
+/// Maximum bytes of a non-reply line that are logged.
 const NOISE_BYTES_SHOWN: usize = 80;
 
-/// Between two ticks while nothing is due; how long a connection is kept is the driver's choice.
+/// Tick interval while idle. The driver decides how long to keep the connection.
 const IDLE_WAIT: Duration = Duration::from_secs(300);

@@ -17,11 +17,11 @@ pub(crate) const UNKNOWN_CLIENT: &str = "unknown";
 /// One command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {
-    /// HELO with what the client calls itself.
+    /// HELO with the client's name.
     Helo(String),
-    /// EHLO with what the client calls itself.
+    /// EHLO with the client's name.
     Ehlo(String),
-    /// LHLO (RFC 2033), only printed.
+    /// LHLO (RFC 2033). Only sent, never parsed.
     Lhlo(String),
     /// MAIL.
     Mail(ReversePath, MailParameters),
@@ -43,17 +43,18 @@ pub enum Command {
     Quit,
     /// STARTTLS (RFC 3207).
     StartTls,
-    /// AUTH (RFC 4954): the mechanism, and the initial response as it came. The latter is never printed.
+    /// AUTH (RFC 4954) with the mechanism and the raw initial response, which is never printed.
     Auth(String, Option<Secret>),
 }
 
-/// Why a line is no command. All of them are the peer's doing; [`CommandError::reply`] tells it.
+/// Error from parsing a command, always caused by the peer. [`CommandError::reply`] gives the reply
+/// to send.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandError {
-    /// A verb nobody knows.
+    /// An unknown verb.
     #[error("unknown command")]
     Unknown,
-    /// A verb of another protocol: a browser or a proxy was made to talk to us.
+    /// An HTTP verb, which means that a browser or proxy was pointed at this port.
     #[error("a command of another protocol")]
     OtherProtocol,
     /// The arguments do not parse.
@@ -62,10 +63,10 @@ pub enum CommandError {
     /// No host name after HELO or EHLO.
     #[error("bad host name")]
     BadHello,
-    /// The path of MAIL.
+    /// The MAIL address is invalid.
     #[error("bad sender: {0}")]
     BadSender(AddressError),
-    /// The path of RCPT.
+    /// The RCPT address is invalid.
     #[error("bad recipient: {0}")]
     BadRecipient(AddressError),
     /// MT-PRIORITY with a bad value, or twice.
@@ -77,7 +78,7 @@ pub enum CommandError {
 }
 
 impl CommandError {
-    /// What the peer is told.
+    /// Returns the reply to send to the peer.
     pub fn reply(self) -> Reply {
         match self {
             CommandError::Unknown | CommandError::OtherProtocol => Reply::unknown_command(),
@@ -95,7 +96,7 @@ impl CommandError {
     }
 }
 
-/// Which mistakes of form are accepted.
+/// How strictly commands are parsed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Grammar {
     Strict,
@@ -114,7 +115,8 @@ impl Grammar {
 }
 
 impl Command {
-    /// Parses a line without its CRLF. `local_host` completes `Postmaster`; `smtputf8` was declared for the transaction.
+    /// Parses a line without its CRLF. `local_host` is the domain for a bare `Postmaster`.
+    /// `smtputf8` is whether the transaction declared SMTPUTF8.
     pub fn parse(line: &[u8], local_host: &Host, smtputf8: bool) -> Result<Command, CommandError> {
         let line = std::str::from_utf8(line).map_err(|_| CommandError::BadArguments)?;
         Command::parse_text(line, local_host, smtputf8, Grammar::Strict)
@@ -202,15 +204,15 @@ impl Command {
         }
     }
 
-    /// The command as it goes over the wire.
+    /// Appends the command to `out` in wire format.
     pub fn write_to(&self, out: &mut Vec<u8>) {
         use std::io::Write;
-        /// Octets of MAIL, RCPT and DATA with addresses of common length: the buffer need not grow word by word.
+        /// Typical total size of MAIL, RCPT and DATA in bytes, reserved to avoid reallocations.
         const COMMON_BYTES: usize = 256;
         if out.is_empty() {
             out.reserve(COMMON_BYTES);
         }
-        // A Vec takes everything.
+        // Writing to a `Vec` cannot fail.
         let _ = write!(out, "{self}\r\n");
     }
 }
@@ -261,8 +263,8 @@ fn parse_auth(rest: &str) -> Result<Command, CommandError> {
     }
 }
 
-/// RFC 5321 4.1.4: a name that does not resolve is no reason to refuse mail; neither is one with an underscore. It only
-/// must be fit to stand in a trace field.
+/// Parses a HELO name, which only has to be safe for a trace field. Names that do not resolve
+/// (RFC 5321 4.1.4) or contain underscores are accepted.
 fn parse_helo(rest: &str, submitted: bool) -> Result<String, CommandError> {
     let name = rest.trim_ascii();
     let fit = |b: u8| b.is_ascii_alphanumeric() || b"-._:[]".contains(&b);
@@ -305,8 +307,8 @@ fn parse_rcpt(
     parameters::parse_rcpt_parameters(rest).map(|dsn| Command::Rcpt(mailbox, dsn))
 }
 
-/// What stands between the angle brackets, and what follows them. Spaces after the colon are wrong but common (RFC 5321
-/// 3.3); a source route is taken and ignored (appendix C).
+/// Splits an argument into the path and the parameters. Tolerates the common but invalid space
+/// after the colon (RFC 5321 3.3), and ignores a source route (appendix C).
 fn parse_path<'a>(
     rest: &'a str,
     keyword: &str,
@@ -343,7 +345,7 @@ fn without_route(path: &str) -> Result<&str, CommandError> {
     }
 }
 
-/// The closing bracket that does not stand within a quoted string.
+/// Returns the offset of the first `>` outside a quoted string.
 fn end_of_path(text: &str) -> Option<usize> {
     let mut quoted = false;
     let mut escaped = false;

@@ -1,40 +1,41 @@
-//! Transparency (RFC 5321 section 4.5.2), both ways and streaming: only `CRLF.CRLF` ends content.
+//! Streaming dot-stuffing and unstuffing (RFC 5321 section 4.5.2). Only `CRLF.CRLF` ends content.
 //!
-//! Searching is left to memchr: one search a line and one count of carriage returns over the whole piece, so content
-//! costs little more than its passage through the cache. Pieces of content are slices of what came in.
+//! For speed, the decoder uses one memchr search per line and one CR count per chunk. Its output
+//! consists of zero-copy slices of the input.
 
 use bytes::{Buf, Bytes};
 use memchr::{memchr, memchr_iter};
 
 use crate::line::LineError;
 
-/// What the last octets of the former pieces mean for the next one. Octets that may belong to the end of content were
-/// not given out, and never need to be: a dot at the start of a line is dropped in any case.
+/// Decoder state carried over from the end of the previous chunk. Bytes that may belong to the
+/// terminator are withheld and never need to be emitted, because a leading dot is always dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Tail {
     #[default]
     LineStart,
     /// A dot at the start of a line.
     Dot,
-    /// That, and a carriage return.
+    /// A dot at the start of a line, followed by CR.
     DotCr,
     Text,
     /// A carriage return within text.
     Cr,
 }
 
-/// Takes content off the wire.
+/// Decodes received message content: removes dot-stuffing and checks line endings.
 #[derive(Clone, Debug, Default)]
 pub struct Decoder {
     tail: Tail,
     line_bytes: usize,
     longest_line: usize,
-    /// Dots are content like any other octet.
+    /// Whether dots are ordinary content, as with BDAT.
     for_bdat: bool,
 }
 
 impl Decoder {
-    /// For content whose octets are counted (RFC 3030 section 2): line ends are checked, no dot is dropped and none ends it.
+    /// Creates a decoder for BDAT content (RFC 3030 section 2). It checks line endings, but treats
+    /// dots as ordinary content.
     pub fn for_bdat() -> Decoder {
         Decoder {
             for_bdat: true,
@@ -42,8 +43,8 @@ impl Decoder {
         }
     }
 
-    /// Takes content off `input` and gives it to `sink` in slices; true when the end of content was taken off too. After
-    /// an error nothing of the input means anything any more.
+    /// Consumes `input` and passes content slices to `sink`. Returns true once the terminator is
+    /// consumed. After an error the remaining input is unusable.
     pub fn run(
         &mut self,
         input: &mut Bytes,
@@ -52,7 +53,7 @@ impl Decoder {
         if input.is_empty() {
             return Ok(false);
         }
-        // What a former piece left open is settled by the first octet.
+        // The first byte resolves the state left by the previous chunk.
         let mut crs_before = 0;
         match (self.tail, input[0]) {
             (Tail::DotCr, b'\n') => {
@@ -69,12 +70,13 @@ impl Decoder {
         self.scan(input, crs_before, &mut sink)
     }
 
-    /// Octets of the longest line so far, without its CRLF and without a stuffed dot (RFC 5321 section 4.5.3.1.6).
+    /// Returns the length in bytes of the longest line so far, excluding CRLF and a stuffed dot
+    /// (RFC 5321 section 4.5.3.1.6).
     pub fn longest_line(&self) -> usize {
         self.longest_line
     }
 
-    /// A dot ended the former piece, and a carriage return begins this one.
+    /// Handles a CR at the start of this chunk after a leading dot that ended the previous one.
     fn dot_cr(&mut self, input: &mut Bytes) -> Result<bool, LineError> {
         self.tail = Tail::DotCr;
         input.advance(1);
@@ -95,7 +97,7 @@ impl Decoder {
         sink: &mut impl FnMut(Bytes),
     ) -> Result<bool, LineError> {
         let bytes = &input[..];
-        // Where the slice that is to be given out begins, where to search on, and how many CRLF pairs were seen.
+        // Start of the next output slice, search position, and number of CRLF pairs seen.
         let (mut start, mut at, mut pairs) = (0, 0, 0);
         let mut line_start = self.tail == Tail::LineStart;
         let mut slices = |from: usize, to: usize| {
@@ -123,7 +125,7 @@ impl Decoder {
                         return Ok(true);
                     }
                     (Some(b'\r'), Some(_)) => return Err(LineError::BareCr),
-                    // What the line has of its own begins here; so it does where the dot ended a piece.
+                    // Skip the stuffed dot, as when the dot ends a chunk.
                     (Some(_), _) => (start, at) = (at + 1, at + 1),
                 }
             }
@@ -158,7 +160,7 @@ impl Decoder {
         Self::check_crs(bytes, pairs + open_cr, crs_before).map(|()| self.consume_all(input))
     }
 
-    /// Every carriage return is half of a pair, or stands at the end and waits for its line feed.
+    /// Checks that every CR is part of a CRLF or is the last byte of the chunk.
     fn check_crs(bytes: &[u8], expected: usize, crs_before: usize) -> Result<(), LineError> {
         match memchr_iter(b'\r', bytes).count() + crs_before == expected {
             true => Ok(()),
@@ -172,7 +174,7 @@ impl Decoder {
     }
 }
 
-/// Puts content on the wire.
+/// Dot-stuffs outgoing message content.
 #[derive(Clone, Debug)]
 pub struct Encoder {
     line_start: bool,
@@ -189,13 +191,13 @@ impl Default for Encoder {
 }
 
 impl Encoder {
-    /// Whether this next piece goes out as it is.
+    /// Returns whether the next chunk needs no dot-stuffing.
     pub fn is_plain(&self, piece: &[u8]) -> bool {
         !(self.line_start && piece.first() == Some(&b'.'))
             && memchr::memmem::find(piece, b"\n.").is_none()
     }
 
-    /// Notes that the next piece went out as it is.
+    /// Updates the state for a chunk that was sent unchanged.
     pub fn pass(&mut self, piece: &[u8]) {
         if let Some(last) = piece.last() {
             self.line_start = *last == b'\n';
@@ -203,8 +205,8 @@ impl Encoder {
         }
     }
 
-    /// Writes the next piece. A dot after any line feed is stuffed: whoever takes a bare line feed for a line end must
-    /// not find an end of content that we did not write.
+    /// Writes the next chunk, stuffing a dot after any LF. A server that treats a bare LF as a line
+    /// ending must not see a false terminator.
     pub fn write(&mut self, piece: &[u8], out: &mut Vec<u8>) {
         out.reserve(piece.len() + 16);
         let mut from = 0;
@@ -235,7 +237,8 @@ mod tests {
 
     use super::*;
 
-    /// Content and what is left of the input, or the error; fed in pieces of the given length.
+    /// Decodes `wire` in chunks of `piece` bytes. Returns the content, whether it ended, and the
+    /// number of unread bytes.
     fn decode(wire: &[u8], piece: usize) -> Result<(Vec<u8>, bool, usize), LineError> {
         let mut decoder = Decoder::default();
         let (mut content, mut rest) = (Vec::new(), wire.len());
@@ -294,7 +297,7 @@ mod tests {
     fn tracks_longest_line() {
         for piece in 1..20 {
             let mut decoder = Decoder::default();
-            // Not counting the dot that transparency put there.
+            // Stuffed dots do not count.
             for chunk in b"abc\r\n.abcdef\r\n..bcdefg\r\nab\r\n.".chunks(piece) {
                 decoder
                     .run(&mut Bytes::copy_from_slice(chunk), |_| ())
@@ -330,7 +333,8 @@ mod tests {
             let wire = words.concat().into_bytes();
             let whole = decode(&wire, wire.len().max(1));
             let pieces = decode(&wire, piece);
-            // Which of two errors is seen first may differ; that there is one may not, once its line is complete.
+            // Chunking may change which error is reported first, but not whether there is one once
+            // its line is complete.
             match (whole, pieces) {
                 (Ok(a), Ok(b)) => prop_assert_eq!(a, b),
                 (a, b) => prop_assert_eq!(a.is_err(), b.is_err()),

@@ -1,4 +1,4 @@
-//! Extensions: what our server offers in its reply to EHLO, and what a client finds there (RFC 5321 section 4.1.1.1).
+//! Builds and parses the extension list of an EHLO reply (RFC 5321 section 4.1.1.1).
 
 use std::collections::HashSet;
 
@@ -11,9 +11,11 @@ pub(crate) const MT_PRIORITY: &str = "MT-PRIORITY";
 /// The keyword in the reply to EHLO that offers BDAT (RFC 3030 section 2).
 pub const CHUNKING: &str = "CHUNKING";
 
-/// The reply to EHLO, without the extensions that are `withheld`. RFC 2034 section 4: no enhanced codes here.
+/// The reply to EHLO, without the extensions that are `withheld`. RFC 2034 section 4: no enhanced
+/// codes here.
 ///
-/// MT-PRIORITY is offered to a `submitter`, and wherever AUTH is offered, because clients do not repeat EHLO after a login.
+/// MT-PRIORITY is offered to a `submitter`, and wherever AUTH is offered, because clients do not
+/// repeat EHLO after a login.
 pub(crate) fn build_ehlo_reply(
     host: &Host,
     helo: &str,
@@ -33,7 +35,7 @@ pub(crate) fn build_ehlo_reply(
         "DSN",
         CHUNKING,
     ];
-    // RFC 6531 section 3.1: who offers SMTPUTF8 must offer 8BITMIME too.
+    // RFC 6531 section 3.1: a server that offers SMTPUTF8 must also offer 8BITMIME.
     let is_withheld = |line: &str| {
         let keyword = line.split(' ').next().unwrap_or_default();
         withheld.contains(&keyword) || keyword == "SMTPUTF8" && withheld.contains(&"8BITMIME")
@@ -53,14 +55,14 @@ pub(crate) fn build_ehlo_reply(
     Reply::new(250, None, text)
 }
 
-/// What a server offered.
+/// The extensions that a server advertised.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Extensions {
     /// PIPELINING (RFC 2920).
     pub pipelining: bool,
     /// SIZE (RFC 1870).
     pub size: bool,
-    /// Octets of a message with SIZE; `None`: no fixed limit.
+    /// Maximum message size in bytes from SIZE, or `None` if there is no fixed limit.
     pub size_max: Option<u64>,
     /// 8BITMIME (RFC 6152).
     pub eight_bit: bool,
@@ -74,7 +76,7 @@ pub struct Extensions {
     pub dsn: bool,
     /// CHUNKING (RFC 3030).
     pub chunking: bool,
-    /// Mechanisms of AUTH (RFC 4954), upper case, with a space between.
+    /// AUTH mechanisms (RFC 4954), upper case and space-separated.
     pub auth: String,
 }
 
@@ -113,7 +115,7 @@ impl Extensions {
         let mut seen = HashSet::new();
         mechanisms.retain(|name| !name.is_empty() && seen.insert(name.clone()));
         found.auth = mechanisms.join(" ");
-        // RFC 6531 section 3.1: who offers it must offer 8BITMIME too. Some do not say so.
+        // RFC 6531 section 3.1: SMTPUTF8 implies 8BITMIME, but some servers do not advertise it.
         found.eight_bit |= found.smtputf8;
         found
     }

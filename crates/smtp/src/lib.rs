@@ -1,15 +1,16 @@
-//! The SMTP conversation, both sides, as state machines over bytes (sans-IO; RFC 5321).
+//! Sans-IO state machines for the server and client sides of SMTP (RFC 5321).
 //!
-//! One contract for [`server::Session`] and [`client::Session`]:
+//! [`server::Session`] and [`client::Session`] share one interface:
 //!
-//! * `feed(bytes, now)`: what arrived, and when.
-//! * `answer(answer, now)`: what the outside decided.
-//! * `tick(now)`: what time it is.
-//! * `drain()`: what is to be done next; call it until it says `Wait` or `Close`. After each of the other three, drain again.
+//! * `feed(bytes, now)`: passes in received bytes.
+//! * `answer(answer, now)`: passes in the driver's decision.
+//! * `tick(now)`: advances the clock.
+//! * `drain()`: returns the next action. After each of the other calls, call it until it returns
+//!   `Wait` or `Close`.
 //!
-//! Neither takes care of sockets, clocks, names or TLS. While a question is open the session keeps input up to
-//! [`limits::INPUT_BYTES_MAX`], and `wants_read()` says whether the driver should read at all: that is all the
-//! backpressure there is.
+//! The driver handles sockets, clocks, DNS and TLS. While a question is pending, the session
+//! buffers input up to [`limits::INPUT_BYTES_MAX`], and `wants_read()` tells the driver whether to
+//! read. That is the only backpressure.
 
 pub mod client;
 pub mod command;

@@ -1,94 +1,104 @@
-//! Limits and times of the conversation (RFC 5321 section 4.5.3), each with its unit and reason.
+//! Size limits and timeouts of an SMTP session (RFC 5321 section 4.5.3).
 
 use std::time::Duration;
 
-/// Octets of a command line with its CRLF. RFC 5321 4.5.3.1.4 says 512; SIZE, BODY, SMTPUTF8 and the DSN parameters add
-/// some 650 (RFC 1870, 6152, 6531, 3461), paths with SMTPUTF8 a little more.
+/// Maximum bytes of a command line, including CRLF. RFC 5321 4.5.3.1.4 specifies 512; SIZE, BODY,
+/// SMTPUTF8 and the DSN parameters add about 650 (RFC 1870, 6152, 6531, 3461), and UTF-8 paths a
+/// little more.
 pub const COMMAND_LINE_BYTES_MAX: usize = 2048;
 
-/// Octets of a line of a login with its CRLF: the AUTH command, and each response. Tokens are long; RFC 4954 section 4 thinks this
-/// enough for every mechanism.
+/// Maximum bytes of an AUTH command or response, including CRLF. Tokens are long; RFC 4954 section
+/// 4 considers this enough for every mechanism.
 pub const AUTH_LINE_BYTES_MAX: usize = 12_288;
 
-/// Octets of an AUTH command that a client sends together with its initial response (RFC 4954 section 4). Servers exist that refuse a
-/// longer one.
+/// Maximum bytes of an outgoing AUTH command with its initial response (RFC 4954 section 4). Some
+/// servers reject longer ones.
 pub const AUTH_COMMAND_BYTES_MAX: usize = 512;
 
-/// Octets of a command line that was too long and is thrown away before the connection is closed.
+/// Maximum bytes of an overlong command line that are discarded before the connection is closed.
 pub const SKIPPED_LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// Octets of a text line of a message without its CRLF. RFC 5321 4.5.3.1.6 lets us refuse above 998, but mail with
-/// longer lines is common: to refuse it loses mail, to split it breaks signatures, so only absurd lines are refused.
+/// Maximum bytes of a content line, excluding CRLF. RFC 5321 4.5.3.1.6 permits rejecting above 998,
+/// but longer lines are common. Rejecting loses mail and splitting breaks signatures, so the limit
+/// is generous.
 pub const TEXT_LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// Octets of input that are kept while a question is open: what a client may pipeline.
+/// Maximum bytes of pipelined input buffered while a question is pending.
 pub const INPUT_BYTES_MAX: usize = 64 * 1024;
 
-/// Octets of input beyond which a driver that does not heed `wants_read` loses its session.
+/// Hard limit on buffered input in bytes. The session is closed if a driver ignores `wants_read`
+/// and exceeds it.
 pub const INPUT_BYTES_HARD_MAX: usize = 8 * INPUT_BYTES_MAX;
 
-/// Octets of replies that are gathered before they go out.
+/// Bytes of replies that are batched before a write.
 pub const OUTPUT_BYTES_BATCH: usize = 4096;
 
-/// Octets of a message, unless configured otherwise: what the large providers take.
+/// Default maximum message size in bytes, matching the large providers.
 pub const MESSAGE_BYTES_MAX: u64 = 50 * 1024 * 1024;
 
-/// Octets of a refused message that are read and thrown away so that its client hears the reply; then we close.
+/// Maximum bytes of a rejected message that are read and discarded so that the client sees the
+/// reply. The connection is closed after that.
 pub const DISCARDED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
-/// Errors of one session before it is closed (RFC 5321 7.8 allows it).
+/// Maximum errors before a session is closed (RFC 5321 7.8 allows this).
 pub const ERRORS_MAX: u32 = 20;
 
-/// Commands that carry no mail (NOOP, RSET, VRFY, HELP ...) between two messages before they count as errors.
+/// Maximum non-mail commands (NOOP, RSET, VRFY, HELP, ...) between messages before they count as
+/// errors.
 pub const IDLE_COMMANDS_MAX: u32 = 100;
 
-/// Transactions of one session: a bound for everything, far above what a load generator sends over one connection.
+/// Maximum transactions per session. Far above what a load generator sends over one connection.
 pub const TRANSACTIONS_MAX: u64 = 1_000_000;
 
 /// How long the server waits for a command, or for the next piece of content (RFC 5321 4.5.3.2.7).
 pub const SERVER_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// How long the content of a message may come slowly before its rate counts.
+/// Grace period before the minimum content rate is enforced.
 pub const CONTENT_GRACE: Duration = Duration::from_secs(5 * 60);
 
-/// Octets a second that content must have over its whole time, beyond [`CONTENT_GRACE`]. Slower is not a slow link but
-/// a client that holds connections.
+/// Minimum average content rate in bytes per second, after [`CONTENT_GRACE`]. A slower client is
+/// holding the connection open rather than on a slow link.
 pub const CONTENT_RATE_MIN: u64 = 512;
 
-/// Octets of a reply line, with room: RFC 5321 4.5.3.1.5 says 512, real servers write more.
+/// Maximum bytes of a received reply line. RFC 5321 4.5.3.1.5 specifies 512, but real servers send
+/// more.
 pub const REPLY_LINE_BYTES_MAX: usize = 4096;
 
-/// Octets of replies that are kept until the driver drains, while it still writes the commands of a pipeline: the replies to
-/// 128 of them at their full length. What is beyond is judged at once, so that all but a line of it is gone.
+/// Maximum bytes of replies buffered while the driver is still writing pipelined commands: 128
+/// full-length replies. Beyond this, input is parsed at once, leaving at most one line.
 pub const REPLY_INPUT_BYTES_MAX: usize = 64 * 1024;
 
-/// Lines of one reply; an EHLO reply has a line an extension, and no server has a hundred.
+/// Maximum lines per reply. An EHLO reply has one line per extension, and no server has a hundred.
 pub const REPLY_LINES_MAX: usize = 128;
 
-/// Octets up to which content is gathered with what else is to be written: a copy costs less than a system call.
+/// Content up to this many bytes is coalesced with other output, because a copy is cheaper than a
+/// system call.
 pub const GATHERED_CONTENT_BYTES_MAX: usize = 32 * 1024;
 
-/// Octets of content that a client holds back for the chunk that completes a message. Most messages fit, and cost no round trip for an
-/// earlier chunk; a socket's buffer takes as much at once, so the driver's last check is still fresh when they leave.
+/// Maximum bytes that the client holds back for the last BDAT chunk. Most messages fit and need no
+/// extra round trip. A socket buffer accepts this much at once, so the driver's final check is
+/// still current when the chunk is sent.
 pub const LAST_CHUNK_BYTES_MAX: usize = 64 * 1024;
 
-/// Client: until the greeting (RFC 5321 4.5.3.2.1).
+/// Client timeout for the greeting (RFC 5321 4.5.3.2.1).
 pub const GREETING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// Client: until the greeting, once a line came that is none: it may be another protocol, which waits for us.
+/// Client timeout for the greeting after a non-reply line. The peer may speak another protocol and
+/// be waiting for input.
 pub const NOISE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Client: until the reply to EHLO, HELO and RSET (no clause; as MAIL).
+/// Client timeout for the reply to EHLO, HELO and RSET. The RFC specifies none, so it matches MAIL.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// Client: until the reply to MAIL (RFC 5321 4.5.3.2.2).
+/// Client timeout for the reply to MAIL (RFC 5321 4.5.3.2.2).
 pub const MAIL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// Client: until the reply to RCPT (RFC 5321 4.5.3.2.3).
+/// Client timeout for the reply to RCPT (RFC 5321 4.5.3.2.3).
 pub const RCPT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// Client: until the reply to DATA (RFC 5321 4.5.3.2.4).
+/// Client timeout for the reply to DATA (RFC 5321 4.5.3.2.4).
 pub const DATA_TIMEOUT: Duration = Duration::from_secs(2 * 60);
-/// Client: for each piece of content to leave (RFC 5321 4.5.3.2.5).
+/// Client timeout for sending each block of content (RFC 5321 4.5.3.2.5).
 pub const BLOCK_TIMEOUT: Duration = Duration::from_secs(3 * 60);
-/// Client: until the reply to the final dot (RFC 5321 4.5.3.2.6: at least 10 minutes, or mail is sent twice).
+/// Client timeout for the reply to the final dot. RFC 5321 4.5.3.2.6 asks for at least 10 minutes,
+/// to avoid duplicate delivery.
 pub const FINAL_DOT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
-/// Client: until the reply to QUIT; nothing depends on it.
+/// Client timeout for the reply to QUIT, which affects no outcome.
 pub const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const _: () = assert!(COMMAND_LINE_BYTES_MAX <= AUTH_LINE_BYTES_MAX);

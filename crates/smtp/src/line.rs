@@ -1,23 +1,24 @@
-//! Lines of the conversation: CRLF ends a line and nothing else does (RFC 5321 section 2.3.8).
+//! SMTP line framing. Only CRLF ends a line (RFC 5321 section 2.3.8).
 
 use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr;
 
-/// Why input is no line. All of them are the peer's doing.
+/// Error from framing a line, always caused by the peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LineError {
-    /// A carriage return without a line feed: half of what smuggling needs.
+    /// A CR without LF, which could enable SMTP smuggling.
     #[error("a carriage return stands alone")]
     BareCr,
-    /// A line feed without a carriage return: the other half.
+    /// An LF without CR, which could enable SMTP smuggling.
     #[error("a line feed stands alone")]
     BareLf,
-    /// No end within the limit.
+    /// The line exceeds the length limit.
     #[error("the line is too long")]
     TooLong,
 }
 
-/// Takes the next line off `input`, without its CRLF; `None` while it is incomplete. `max` counts octets with CRLF.
+/// Removes the next line from `input` and returns it without CRLF, or `None` if it is incomplete.
+/// `max` is in bytes, including CRLF.
 pub fn take(input: &mut Bytes, max: usize) -> Result<Option<Bytes>, LineError> {
     let window = &input[..input.len().min(max)];
     let Some(lf) = memchr(b'\n', window) else {
@@ -38,8 +39,8 @@ pub fn take(input: &mut Bytes, max: usize) -> Result<Option<Bytes>, LineError> {
     Ok(Some(line))
 }
 
-/// Takes the next line of a reply. Servers that end lines with a line feed alone exist, and nothing can be smuggled in a
-/// reply, so that is taken; what is left of a carriage return becomes a space further on.
+/// Removes the next reply line from `input`. Accepts a bare LF, because some servers send it and
+/// replies cannot smuggle mail. The reply parser turns stray CRs into spaces.
 pub fn take_lenient(input: &mut BytesMut, max: usize) -> Result<Option<BytesMut>, LineError> {
     let window = &input[..input.len().min(max)];
     let Some(lf) = memchr(b'\n', window) else {
@@ -54,18 +55,18 @@ pub fn take_lenient(input: &mut BytesMut, max: usize) -> Result<Option<BytesMut>
     Ok(Some(line))
 }
 
-/// Throws away the rest of a line that was too long.
+/// Discards the rest of an overlong line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct LineSkipper {
-    /// Octets thrown away.
+    /// Number of bytes discarded.
     pub bytes: usize,
     after_cr: bool,
-    /// A line feed alone ends the line too.
+    /// Whether a bare LF also ends the line.
     lenient: bool,
 }
 
 impl LineSkipper {
-    /// `lenient`: a line feed alone ends the line too.
+    /// Creates a skipper. If `lenient` is set, a bare LF also ends the line.
     pub fn new(lenient: bool) -> LineSkipper {
         LineSkipper {
             lenient,
@@ -73,7 +74,7 @@ impl LineSkipper {
         }
     }
 
-    /// Throws away input up to the next CRLF; true once that was found.
+    /// Discards input through the next line ending. Returns true once it is found.
     pub fn run(&mut self, input: &mut Bytes) -> bool {
         while let Some(lf) = memchr(b'\n', input) {
             let ends = if lf == 0 {
@@ -99,7 +100,7 @@ impl LineSkipper {
     }
 }
 
-/// Puts `more` behind what is left of `input`.
+/// Appends `more` to `input`.
 pub(crate) fn append(input: &mut Bytes, more: Bytes) {
     if input.is_empty() {
         *input = more;

@@ -1,18 +1,18 @@
-//! Line ends of clients that may relay: programs that write LF alone, or stray carriage returns, get their mail through (RFC 6409
-//! section 8). Everything behind this sees CRLF only. BDAT chunks are repaired for all clients.
+//! Normalizes line endings to CRLF for clients that may relay, so that programs that send bare LF
+//! or stray CR can submit mail (RFC 6409 section 8). BDAT chunks are normalized for all clients.
 //!
-//! A message still ends with `CRLF.CRLF` and nothing else. A lone dot between other line ends keeps a bare LF, which the session
-//! refuses at once. The client believes that its message has ended, and would wait for a reply; an attacker could smuggle a second
-//! message behind such a dot.
+//! Only `CRLF.CRLF` ends a message. A lone dot between other line endings keeps a bare LF, which
+//! the session rejects at once. Otherwise the client would wait for a reply, or an attacker could
+//! smuggle a second message after the dot.
 //!
-//! Input is repaired when it is taken, never ahead of that: the size of a chunk (RFC 3030) counts the octets as they were sent.
+//! Input is normalized only as it is consumed, because a BDAT size (RFC 3030) counts bytes as sent.
 
 use bytes::Bytes;
 use memchr::{memchr, memchr_iter, memrchr_iter};
 
 use crate::line::{self, LineError};
 
-/// The present line so far.
+/// The content of the current line so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 enum Line {
     #[default]
@@ -22,20 +22,20 @@ enum Line {
     Text,
 }
 
-/// What came before the next piece.
+/// Streaming normalizer that converts line endings to CRLF.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LineEndingNormalizer {
     line: Line,
-    /// The line before this one ended with LF alone.
+    /// Whether the previous line ended with a bare LF.
     after_lf: bool,
-    /// Carriage returns at the end of the last piece, which were not given on yet; two stand for more.
+    /// Number of CRs held back from the end of the previous chunk, capped at two.
     pending_crs: usize,
-    /// A lone dot is a line like any other.
+    /// Whether a lone dot is an ordinary line, as with BDAT.
     for_bdat: bool,
 }
 
 impl LineEndingNormalizer {
-    /// For content whose octets are counted, so that no dot ends it.
+    /// Creates a normalizer for BDAT content, which no dot terminates.
     pub fn for_bdat() -> LineEndingNormalizer {
         LineEndingNormalizer {
             for_bdat: true,
@@ -43,7 +43,7 @@ impl LineEndingNormalizer {
         }
     }
 
-    /// [`line::take`] with a repaired line; the input behind it stays as it came.
+    /// Like [`line::take`], but normalizes the line. Later input is left unchanged.
     pub fn take_line(&mut self, input: &mut Bytes, max: usize) -> Result<Option<Bytes>, LineError> {
         match memchr(b'\n', &input[..input.len().min(max)]) {
             Some(lf) => line::take(&mut self.run(input.split_to(lf + 1)), usize::MAX),
@@ -51,21 +51,22 @@ impl LineEndingNormalizer {
         }
     }
 
-    /// Undoes the end of a run. `unused` is what was left of the repaired `piece` behind a CRLF; gives those octets as they came.
+    /// Resets the normalizer and returns the original bytes of `piece` that correspond to `unused`,
+    /// the normalized output left over after a CRLF.
     pub fn recover_unused_input(&mut self, piece: &Bytes, unused: &[u8]) -> Bytes {
         *self = LineEndingNormalizer::default();
-        // A repair neither adds a line feed nor drops one.
+        // Normalizing preserves the number of line feeds.
         let lines = memchr_iter(b'\n', unused).count();
         let end = memrchr_iter(b'\n', piece).nth(lines);
         piece.slice(end.map_or(0, |lf| lf + 1)..)
     }
 
-    /// Whether the last line so far lacks its end.
+    /// Returns whether the current line is unterminated.
     pub fn is_within_line(&self) -> bool {
         self.line != Line::Empty || self.pending_crs > 0
     }
 
-    /// The next piece, with CRLF at the end of each line and no other carriage return.
+    /// Normalizes the next chunk, so that every line ends with CRLF and has no other CR.
     pub fn run(&mut self, piece: Bytes) -> Bytes {
         let harmless = !self.after_lf || self.line == Line::Text;
         if piece.is_empty() || self.pending_crs == 0 && harmless && is_canonical(&piece) {
@@ -111,7 +112,7 @@ impl LineEndingNormalizer {
         out
     }
 
-    /// The present line has this too.
+    /// Records that the current line continues with `text`.
     fn extend_line(&mut self, text: &[u8]) {
         self.line = match (self.line, text) {
             (line, []) => line,
@@ -125,7 +126,8 @@ fn trailing_crs(line: &[u8]) -> usize {
     line.iter().rev().take_while(|b| **b == b'\r').count()
 }
 
-/// A carriage return within a line says nothing to anybody and smuggles (RFC 5321 section 2.3.8). Several together are one space.
+/// Appends `text`, replacing each run of CRs with one space. A CR within a line could enable
+/// smuggling (RFC 5321 section 2.3.8).
 fn put(text: &[u8], out: &mut Vec<u8>) {
     if memchr(b'\r', text).is_none() {
         return out.extend_from_slice(text);
@@ -140,7 +142,7 @@ fn put(text: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Each CR and LF is half of a pair; a CR at the end may be.
+/// Returns whether every CR and LF is part of a CRLF. A trailing CR is allowed.
 fn is_canonical(piece: &[u8]) -> bool {
     let mut pairs = 0;
     for lf in memchr_iter(b'\n', piece) {
@@ -157,7 +159,7 @@ fn is_canonical(piece: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    /// The same in whatever pieces.
+    /// Normalizes `text`, and checks that the result is the same for every chunk size.
     fn run(text: &str) -> String {
         let whole = LineEndingNormalizer::default().run(Bytes::copy_from_slice(text.as_bytes()));
         for size in 1..text.len() {
@@ -188,7 +190,7 @@ mod tests {
     #[test]
     fn only_a_dot_between_two_crlf_ends_a_message() {
         assert_eq!(run("a\n\r\n.\r\nQUIT\n"), "a\r\n\r\n.\r\nQUIT\r\n");
-        // Each has a bare LF left, which the session refuses.
+        // Each keeps a bare LF, which the session rejects.
         for smuggled in ["a\n.\n", "a\r\n.\n", "a\n.\r\n", "a\r\n.\r\r\n", ".\n"] {
             let taken = run(smuggled);
             assert!(taken.ends_with(".\n"), "{smuggled:?}: {taken:?}");

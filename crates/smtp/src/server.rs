@@ -53,23 +53,23 @@ pub use types::{Answer, AuthOffer, Commit, Config, MailCommand, Output, Question
 pub struct Session {
     config: Arc<Config>,
     state: ServerState,
-    /// The latest instant that was told.
+    /// The latest time passed in by the driver.
     now: Instant,
-    /// Since when a command is waited for.
+    /// When the wait for the next command began.
     waiting_since: Instant,
-    /// As it came: line ends are repaired when it is taken.
+    /// Raw input. Line endings are normalized as it is consumed.
     input: Bytes,
     skip: Option<LineSkipper>,
-    /// Replies that go out together.
+    /// Replies batched for the next write.
     replies: Vec<u8>,
     pending: VecDeque<Output>,
     hello: Option<Hello>,
-    /// Between an accepted MAIL and the end of its transaction.
+    /// The current envelope, from an accepted MAIL until the transaction ends.
     envelope: Option<Envelope>,
-    /// The message between two of its chunks.
+    /// The message being received, while waiting for its next BDAT chunk.
     between_chunks: Option<Box<Content>>,
     counts: Counts,
-    /// For the driver's log.
+    /// Rejections that the driver has not yet collected for its log.
     refused: Vec<Rejection>,
     /// The connection is secured by TLS.
     tls: bool,
@@ -80,11 +80,11 @@ pub struct Session {
     lenient: bool,
     /// See [`Session::trust`].
     trusted: bool,
-    /// The client is trusted, has logged in, or is expected to.
+    /// Line ending normalizer, present if the client is trusted, has logged in, or is expected to.
     submitter: Option<LineEndingNormalizer>,
 }
 
-/// Input and replies may hold a password.
+/// Omits input and replies, which may contain a password.
 impl fmt::Debug for Session {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("Session");
@@ -95,23 +95,23 @@ impl fmt::Debug for Session {
 
 #[derive(Debug)]
 enum ServerState {
-    /// The greeting is being decided.
+    /// Waiting for the driver to accept or reject the connection.
     Connecting,
-    /// The greeting was a refusal: the client may only quit (RFC 5321 3.1).
+    /// The greeting was a rejection, so only QUIT is allowed (RFC 5321 3.1).
     Rejected,
-    /// A command is waited for.
+    /// Waiting for a command.
     Command,
-    /// A question on a command is open.
+    /// Waiting for the driver's decision on a command.
     AwaitingDecision(PendingCommand),
-    /// The client is to answer a challenge.
+    /// Waiting for the client's response to a SASL challenge.
     LoggingIn(Box<Login>),
-    /// Content comes in.
+    /// Receiving message content.
     Content(Box<Content>),
     /// The message is being committed.
     Committing,
-    /// The TLS handshake is under way. What arrives meanwhile is no SMTP.
+    /// The TLS handshake is in progress, and input is ignored.
     Securing,
-    /// Nothing is read or said any more.
+    /// The session has ended.
     Closed,
 }
 
@@ -140,7 +140,7 @@ struct Counts {
 }
 
 impl Session {
-    /// A client connected. The first thing that `drain` gives is [`Question::Connect`].
+    /// Creates a session for a new connection. `drain` first returns [`Question::Connect`].
     pub fn new(config: Arc<Config>, now: Instant) -> Session {
         Session {
             config,
@@ -165,7 +165,8 @@ impl Session {
         }
     }
 
-    /// The same over a connection whose TLS handshake is done: implicit TLS (RFC 8314 section 3).
+    /// Creates a session for a connection with implicit TLS (RFC 8314 section 3), after its
+    /// handshake.
     pub fn over_tls(config: Arc<Config>, now: Instant) -> Session {
         Session {
             tls: true,
@@ -173,15 +174,15 @@ impl Session {
         }
     }
 
-    /// The client may relay, so its mistakes of form are put right where no one else could abuse that (RFC 6409): lines may end with
-    /// LF alone and be of any length, paths stand without brackets, and any name will do for HELO.
+    /// Marks the client as allowed to relay, which enables lenient parsing (RFC 6409): bare LF,
+    /// lines of any length, paths without brackets, and any HELO name.
     pub fn trust(&mut self) {
         self.trusted = true;
         self.expect_login();
     }
 
-    /// Lets an old device get as far as its login: line ends and HELO are repaired as for a
-    /// trusted client. Display names in paths, and MAIL without HELO, are still refused.
+    /// Parses line endings and HELO leniently, so that old devices can reach AUTH. Display names in
+    /// paths, and MAIL without HELO, are still rejected.
     pub fn expect_login(&mut self) {
         self.lenient = true;
         self.enable_line_normalization();
@@ -200,7 +201,7 @@ impl Session {
         self.submitter.is_some()
     }
 
-    /// What arrived, and when.
+    /// Feeds received bytes to the session.
     pub fn feed(&mut self, bytes: Bytes, now: Instant) {
         self.now = now;
         match &mut self.state {
@@ -214,7 +215,7 @@ impl Session {
         }
     }
 
-    /// What the outside decided. An answer to no open question changes nothing.
+    /// Delivers the driver's answer to the pending question. Ignored if no question is pending.
     pub fn answer(&mut self, answer: Answer, now: Instant) {
         self.now = now;
         if answer == Answer::ShuttingDown {
@@ -227,7 +228,8 @@ impl Session {
         if answer == Answer::CloseSilently {
             self.replies.clear();
             if let ServerState::Committing = self.state {
-                // Whether it was committed is not known: there is nothing to forget.
+                // The commit's outcome is unknown, so do not tell the driver to discard the
+                // message.
                 self.envelope = None;
             }
             return self.close();
@@ -242,11 +244,11 @@ impl Session {
         }
     }
 
-    /// What time it is. A deadline that has passed ends the session.
+    /// Advances the clock, and ends the session if a deadline has passed.
     pub fn tick(&mut self, now: Instant) {
         self.now = now;
         match &self.state {
-            // It had nothing to send: nothing is refused.
+            // An idle timeout is not logged as a rejection.
             ServerState::Command | ServerState::Rejected | ServerState::LoggingIn(_)
                 if now >= self.waiting_since + self.config.timeout =>
             {
@@ -264,7 +266,7 @@ impl Session {
         }
     }
 
-    /// What is to be done next.
+    /// Returns the next action for the driver.
     pub fn drain(&mut self) -> Output {
         loop {
             if let Some(output) = self.pending.pop_front() {
@@ -291,7 +293,7 @@ impl Session {
             | ServerState::Rejected
             | ServerState::LoggingIn(_)
             | ServerState::Content(_) => true,
-            // To catch early talkers one octet is enough.
+            // One byte is enough to detect an early talker.
             ServerState::Connecting => self.config.refuse_early_talkers && self.input.is_empty(),
             ServerState::AwaitingDecision(_)
             | ServerState::Committing
@@ -300,7 +302,7 @@ impl Session {
         }
     }
 
-    /// What the client called itself in EHLO or HELO; `None` before.
+    /// Returns the client's EHLO or HELO name, if it has sent one.
     pub fn helo(&self) -> Option<&str> {
         self.hello.as_ref().map(|hello| hello.name.as_str())
     }
@@ -328,7 +330,8 @@ impl Session {
         )
     }
 
-    /// One command, or what there is of content. False: nothing can be done before input or an answer.
+    /// Processes one command or the available content. Returns false if more input or an answer is
+    /// needed.
     fn step(&mut self) -> bool {
         match &mut self.state {
             ServerState::Command | ServerState::Rejected | ServerState::LoggingIn(_) => {
@@ -399,7 +402,7 @@ impl Session {
                 self.state = ServerState::Rejected;
             }
             _ if early => self.refuse_and_close(Reply::early_talker()),
-            // Nobody is greeted only to be sent away.
+            // Skip the greeting, because a 421 follows at once.
             _ if self.shutting_down => {}
             Answer::Accept => self.queue_reply(&Reply::new(
                 220,
@@ -414,18 +417,20 @@ impl Session {
         reply.write_to(&mut self.replies);
     }
 
-    /// A refusal by the session's own rules.
+    /// Sends a rejection decided by the session itself, and records it for the driver's log.
     fn refuse(&mut self, reply: Reply) {
         self.record_rejection(&reply);
         self.send_rejection(reply);
     }
 
-    /// A refusal. One for good counts as the client's error; too many of them end the session.
+    /// Sends a rejection. A 5xx reply counts as a client error, and too many errors end the
+    /// session.
     fn send_rejection(&mut self, reply: Reply) {
         if reply.closes_connection() {
             return self.reply_and_close(reply);
         }
-        // What was refused between two chunks may be content whose size was miscounted: no later chunk completes that message.
+        // Input rejected between chunks may be content with a wrong BDAT size, so abort the
+        // message.
         if self.between_chunks.is_some() {
             self.abort_transaction();
         }
@@ -480,11 +485,11 @@ impl Session {
                 let silent = self.waiting_since + self.config.timeout;
                 self.next_chunk_due().map_or(silent, |due| due.min(silent))
             }
-            // The driver bounds its own decisions; this only keeps it from spinning.
+            // The driver times out its own decisions; this only prevents busy-looping.
             _ => self.now + QUESTION_WAIT,
         }
     }
 }
 
-/// Between two ticks while a question is open: nothing falls due in that time.
+/// Tick interval while a question is pending. No deadline expires in that state.
 const QUESTION_WAIT: Duration = Duration::from_secs(60);

@@ -1,4 +1,5 @@
-//! Tells a delivery node which recipients are suppressed. A copy of the keys rules out most of them; the queue confirms the rest.
+//! Checks whether recipients are suppressed. A local copy of the keys rules out most recipients;
+//! the queue confirms the rest.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -13,15 +14,15 @@ use proto::{CallError, QueueClient};
 use crate::entry::{Entry, PREFIX, domain_pattern, key, normalize_address};
 use crate::mirror::{Mirror, Presence};
 
-/// How long mail waits for the queue's answer before it is deferred. It must outlast a failover: a call to a dead machine takes
-/// five seconds to fail, and only then is the new leader asked.
+/// How long mail waits for the queue's answer before it is deferred. It must outlast a failover: a
+/// call to a dead machine takes five seconds to fail, and only then is the new leader asked.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
-/// The pause after a watch ended, so that a leader that ends each one at once is not flooded.
+/// Delay before restarting a watch, to avoid flooding a leader that ends each watch immediately.
 const WATCH_RESTART_DELAY: Duration = Duration::from_millis(100);
-/// The pause after a watch was refused, which only an administrator can change.
+/// Delay before retrying a rejected watch. Only an administrator can fix the rejection.
 const REJECTED_WATCH_DELAY: Duration = Duration::from_secs(30);
 
-/// A recipient that the queue has to be asked about.
+/// A possibly suppressed recipient that must be confirmed with the queue.
 pub struct Lookup {
     /// The key of the address, that of its domain, or both.
     candidates: Vec<Candidate>,
@@ -40,14 +41,14 @@ struct Candidate {
 #[derive(Default, Debug)]
 pub struct ScreenedKeys(Vec<(u32, u32)>);
 
-/// Whether a recipient gets mail.
+/// Whether a recipient is suppressed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Status {
-    /// It does.
+    /// The recipient is not suppressed.
     Clear,
-    /// It does not.
+    /// The recipient is suppressed by this entry.
     Suppressed(Entry),
-    /// It may be suppressed, and the queue does not answer.
+    /// The recipient may be suppressed, but the queue did not respond.
     Unknown,
 }
 
@@ -70,17 +71,18 @@ impl Lookup {
     }
 }
 
-/// A delivery node's view of the lists of all tenants.
+/// A delivery node's view of all tenants' suppression lists.
 pub struct Checker {
     queue: QueueClient,
     records: RecordsClient,
-    /// Keyed, so that nobody can choose addresses that collide.
+    /// Randomly keyed, so that an attacker cannot choose colliding addresses.
     hasher: RandomState,
     mirrors: Mutex<BTreeMap<u32, Mirror>>,
 }
 
 impl Checker {
-    /// A checker that asks the queue about every recipient until [`Checker::follow`] has loaded the keys.
+    /// A checker that asks the queue about every recipient until [`Checker::follow`] has loaded the
+    /// keys.
     pub fn new(queue: QueueClient) -> Checker {
         Checker {
             records: queue.records(),
@@ -90,7 +92,8 @@ impl Checker {
         }
     }
 
-    /// Decides from memory. `None`: the recipient gets mail.
+    /// Checks a recipient against the in-memory keys. Returns `None` if it is not suppressed, or
+    /// else a lookup to confirm.
     pub fn screen(&self, tenant: &str, address: &str) -> Option<Lookup> {
         self.screen_into(tenant, address, &mut ScreenedKeys::default())
     }
@@ -135,7 +138,8 @@ impl Checker {
         keys.any(|&(shard, hash)| self.with_mirror(shard, |mirror| mirror.contains(hash)))
     }
 
-    /// Asks the queue, with one call for each shard. The answers are in the order of the lookups.
+    /// Confirms lookups with the queue, using one call per shard. Results are in the order of
+    /// `lookups`.
     pub async fn confirm(&self, lookups: &[Lookup]) -> Vec<Status> {
         let mut by_shard: BTreeMap<u32, BTreeSet<Bytes>> = BTreeMap::new();
         for candidate in lookups.iter().flat_map(|lookup| &lookup.candidates) {
@@ -161,7 +165,8 @@ impl Checker {
         statuses.collect()
     }
 
-    /// Keeps the copy of the keys up to date until it is dropped. It asks nothing before the stored format has records.
+    /// Keeps the local copy of the keys up to date until the future is dropped. Waits until the
+    /// storage format supports records.
     pub async fn follow(&self) {
         let mut topology = self.queue.topology();
         let shards = topology
@@ -189,7 +194,7 @@ impl Checker {
         }
     }
 
-    /// Returns why the watch ended.
+    /// Applies key changes until the watch ends, and returns the error that ended it.
     async fn read_watch(&self, shard: u32, mut watch: KeyWatch) -> CallError {
         self.with_mirror(shard, Mirror::begin_load);
         loop {

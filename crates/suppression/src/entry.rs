@@ -1,4 +1,4 @@
-//! One entry of the list, its key and its stored form.
+//! A suppression list entry, its key and its stored form.
 
 use bytes::Bytes;
 use events::EventId;
@@ -10,9 +10,10 @@ use unicode_normalization::UnicodeNormalization;
 
 /// Milliseconds in a day.
 pub const DAY_MS: u64 = 86_400_000;
-/// Octets of a note or an actor: as many as the queue keeps of a reply. Both fit into one record.
+/// Maximum bytes in a note or actor. Equals the queue's limit for an SMTP reply. Both texts fit in
+/// one record.
 pub const TEXT_BYTES_MAX: usize = 512;
-/// Octets of a tenant's name: the longest name in Kubernetes.
+/// Maximum bytes in a tenant name, the same as the longest Kubernetes name.
 const TENANT_BYTES_MAX: usize = 253;
 /// The keys of all entries start with this.
 pub(crate) const PREFIX: &str = "suppression/";
@@ -24,7 +25,7 @@ const ANY_LOCAL_PART: &str = "*@";
 /// Why an address is suppressed. The numbers are stored.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Cause {
-    /// A person decided it.
+    /// The address was added manually.
     #[default]
     Manual = 1,
     /// Mail to the address bounced.
@@ -44,7 +45,7 @@ impl Cause {
         Cause::Unsubscribe,
     ];
 
-    /// Its name in files and on the command line.
+    /// Returns the name used in files and on the command line.
     pub fn as_str(self) -> &'static str {
         match self {
             Cause::Manual => "manual",
@@ -58,21 +59,21 @@ impl Cause {
 /// One suppressed address or domain of one tenant.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Entry {
-    /// Whose mail is not sent, as [`normalize_tenant`] returns it.
+    /// The tenant whose mail is suppressed, normalized by [`normalize_tenant`].
     pub tenant: String,
     /// The recipient or `*@DOMAIN`, as [`normalize_address`] returns it.
     pub address: String,
-    /// Why it is suppressed.
+    /// Why the address is suppressed.
     pub cause: Cause,
-    /// The bounce or complaint that caused it.
+    /// The bounce or complaint event that created the entry.
     pub event: Option<EventId>,
-    /// The person who added it, or `rule`.
+    /// The person who added the entry, or `rule` for automatic entries.
     pub actor: String,
     /// The person's comment, or the host's reply.
     pub note: String,
-    /// When it was made, ms since the Unix epoch.
+    /// Creation time, in ms since the Unix epoch.
     pub created_ms: Option<u64>,
-    /// When it ends; `None`: when a person removes it.
+    /// Expiry time, in ms since the Unix epoch. `None` if the entry lasts until removed manually.
     pub expires_ms: Option<u64>,
 }
 
@@ -92,19 +93,20 @@ struct StoredEntry {
 }
 
 impl Entry {
-    /// Whether it covers a whole domain. Older versions made automatic entries for the literal
-    /// recipient `*@DOMAIN`; those cover only that address.
+    /// Whether the entry covers a whole domain. A stored automatic entry for the literal recipient
+    /// `*@DOMAIN` covers only that address.
     pub fn is_domain(&self) -> bool {
         self.address.starts_with(ANY_LOCAL_PART) && self.actor != RULE_ACTOR
     }
 
-    /// Whether it suppresses this normalized address.
+    /// Whether the entry suppresses the given normalized address.
     pub fn covers(&self, address: &str) -> bool {
         self.address == address
             || self.is_domain() && domain_pattern(address).is_some_and(|it| it == self.address)
     }
 
-    /// What the sender reads in the delivery report. Note and actor are internal, and are left out.
+    /// Returns the explanation shown to the sender in the bounce. The note and actor are internal
+    /// and omitted.
     pub fn explanation(&self) -> String {
         let cause = match self.cause {
             Cause::Manual => "an administrator added it",
@@ -130,7 +132,7 @@ impl Entry {
         )
     }
 
-    /// Whether it ends later than `other`.
+    /// Whether this entry expires later than `other`.
     pub(crate) fn outlasts(&self, other: &Entry) -> bool {
         self.expires_ms.unwrap_or(u64::MAX) > other.expires_ms.unwrap_or(u64::MAX)
     }
@@ -155,7 +157,8 @@ impl Entry {
         }
     }
 
-    /// The key alone suppresses: a value that this program cannot read counts as a manual entry.
+    /// Decodes a record. The key alone suppresses the address, so an undecodable value yields a
+    /// manual entry.
     pub(crate) fn from_record(record: &v1::Record) -> Entry {
         let name = String::from_utf8_lossy(record.key.get(PREFIX.len()..).unwrap_or_default());
         let (tenant, address) = name.split_once('/').unwrap_or_default();
@@ -176,7 +179,8 @@ impl Entry {
     }
 }
 
-/// The key of a normalized address; with an empty address, the prefix of the tenant's keys.
+/// Returns the record key for a normalized address, or the tenant's key prefix if `address` is
+/// empty.
 pub(crate) fn key(tenant: &str, address: &str) -> Bytes {
     let mut key = [PREFIX, tenant, "/", address].concat();
     key.make_ascii_lowercase();
@@ -196,10 +200,11 @@ pub fn automatic_address(recipient: &str) -> Option<String> {
     (!address.starts_with(ANY_LOCAL_PART)).then_some(address)
 }
 
-/// The one spelling of an address: lower case, composed accents, the domain in A-labels. `Name <address>` and `mailto:` are accepted.
+/// Returns the canonical form of an address: lowercase, NFC, with the domain in A-labels. Accepts
+/// `Name <address>` and `mailto:`.
 ///
 /// # Errors
-/// Why the text is not one address.
+/// Fails if the text is not exactly one valid address.
 pub fn normalize_address(text: &str) -> Result<String, String> {
     let text = text.trim_matches(|c: char| {
         c.is_whitespace() || matches!(c, '\u{200b}'..='\u{200f}' | '\u{feff}')
@@ -220,10 +225,10 @@ pub fn normalize_address(text: &str) -> Result<String, String> {
     })
 }
 
-/// A tenant's name in lower case.
+/// Validates a tenant name and converts it to lowercase.
 ///
 /// # Errors
-/// The text cannot be the name of a tenant.
+/// Fails if the text is not a valid tenant name.
 pub fn normalize_tenant(text: &str) -> Result<String, String> {
     let name = text.trim();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
@@ -236,7 +241,7 @@ pub fn normalize_tenant(text: &str) -> Result<String, String> {
     Ok(name.to_ascii_lowercase())
 }
 
-/// One line without control characters, cut to [`TEXT_BYTES_MAX`].
+/// Converts text to one line without control characters, truncated to [`TEXT_BYTES_MAX`] bytes.
 pub fn clean_text(text: &str) -> String {
     let blank = |c: char| {
         if c.is_control() || c.is_whitespace() {
@@ -251,7 +256,7 @@ pub fn clean_text(text: &str) -> String {
         .to_owned()
 }
 
-/// A time in UTC, to the second (RFC 3339).
+/// Formats a time as RFC 3339 in UTC, to the second.
 pub fn format_time(ms: u64) -> String {
     let time = Timestamp::from_second((ms / 1000) as i64).unwrap_or(Timestamp::MAX);
     format!("{time:.0}")

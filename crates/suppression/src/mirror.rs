@@ -1,4 +1,5 @@
-//! A delivery node's copy of one shard's keys, as hashes of 32 bits. Pure.
+//! A delivery node's local copy of one shard's suppression keys, stored as 32-bit hashes. Does no
+//! I/O.
 
 use std::collections::HashSet;
 
@@ -6,7 +7,8 @@ use std::collections::HashSet;
 #[derive(Default)]
 struct HashMultiset {
     distinct: HashSet<u32>,
-    /// Sorted. A million keys have about a hundred collisions.
+    /// Extra occurrences of colliding hashes, sorted. A million keys have about a hundred
+    /// collisions.
     repeats: Vec<u32>,
 }
 
@@ -27,32 +29,36 @@ impl HashMultiset {
     }
 }
 
-/// What the copy says about a key.
+/// The result of looking up a key in the local copy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Presence {
-    /// It has no entry.
+    /// The key has no entry.
     Absent,
-    /// It had no entry in the last complete copy. The leader is asked; without an answer the mail is sent.
+    /// The key had no entry in the last complete copy. The leader is queried; if it does not
+    /// respond, the mail is sent.
     WasAbsent,
-    /// It may have an entry. The leader is asked; without an answer the mail waits.
+    /// The key may have an entry. The leader is queried; if it does not respond, the mail is
+    /// deferred.
     Possible,
 }
 
 #[derive(Default)]
 pub(crate) struct Mirror {
     complete: Option<HashMultiset>,
-    /// The next copy, while it arrives.
+    /// The next copy, while it is loading.
     loading: Option<HashMultiset>,
 }
 
 impl Mirror {
-    /// The shard has a leader, which may know entries that this copy lacks.
+    /// Starts loading a new copy from the shard's leader, which may have entries that this copy
+    /// lacks.
     pub(crate) fn begin_load(&mut self) {
         self.loading = Some(HashMultiset::default());
     }
 
-    /// The leader is gone. Nobody can add an entry until there is another one, so the last complete copy holds, together with
-    /// what arrived since. It is replaced, and never updated again.
+    /// Handles loss of the leader. No entries can be added until there is a new one, so the last
+    /// complete copy plus the keys received since remain valid. That copy is later replaced, never
+    /// updated.
     pub(crate) fn disconnect(&mut self) {
         if let (Some(partial), Some(complete)) = (self.loading.take(), &mut self.complete) {
             complete.distinct.extend(partial.distinct);
@@ -69,7 +75,7 @@ impl Mirror {
         }
     }
 
-    /// Whether the key has arrived, in the complete copy or in the one that is loading.
+    /// Whether the hash is in the complete copy or in the one being loaded.
     pub(crate) fn contains(&self, hash: u32) -> bool {
         let mut copies = self.complete.iter().chain(&self.loading);
         copies.any(|hashes| hashes.distinct.contains(&hash))

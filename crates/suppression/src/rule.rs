@@ -1,4 +1,4 @@
-//! Which bounces and complaints make an entry. Pure.
+//! Decides which bounces and complaints create a suppression entry. Does no I/O.
 
 use events::{Detail, Event, Kind, Reason};
 use mail::Mailbox;
@@ -8,13 +8,14 @@ use crate::entry::{
     Cause, DAY_MS, Entry, RULE_ACTOR, automatic_address, clean_text, normalize_tenant,
 };
 
-/// The least time between two refusals that count as two days, ms. It exceeds an outage of some hours in which a provider refuses
-/// valid addresses, and is short enough for daily mail that leaves a little earlier than the day before.
+/// Minimum time between two rejections for them to count as separate days, in ms. Longer than a
+/// provider outage of several hours that rejects valid addresses, yet short enough for daily mail
+/// sent a little earlier than the day before.
 const REJECTION_GAP_MIN_MS: u64 = 20 * 3_600_000;
-/// How long a first refusal is remembered, ms: long enough for monthly mail.
+/// How long a first rejection is remembered, in ms. Long enough for monthly mail.
 pub(crate) const REJECTION_TTL_MS: u64 = 35 * DAY_MS;
 
-/// A first refusal, as it is stored.
+/// The stored record of an address's first rejection.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct FirstRejection {
     #[prost(uint64, tag = "1")]
@@ -32,7 +33,7 @@ impl FirstRejection {
     }
 }
 
-/// What an event changes.
+/// The action to take for an event.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Decision {
     Ignore,
@@ -40,8 +41,9 @@ pub(crate) enum Decision {
     Suppress,
 }
 
-/// Whether refusals of this recipient may count. Anybody can cause refusals at an inbound domain, and so could block an address before
-/// its mailbox is created. The refusal of a redirected recipient is about another address.
+/// Whether rejections of this recipient may lead to automatic suppression. Inbound domains are
+/// excluded: anyone can cause rejections there and could block an address before its mailbox
+/// exists. Redirected recipients are excluded because the rejection concerns another address.
 pub fn rule_covers(catalog: &Catalog, recipient: &str) -> bool {
     Mailbox::parse(recipient, true).is_ok_and(|mailbox| {
         catalog.inbound(mailbox.destination().as_str()).is_none()
@@ -49,14 +51,14 @@ pub fn rule_covers(catalog: &Catalog, recipient: &str) -> bool {
     })
 }
 
-/// The entry that an event argues for; `None` if the event does not count.
+/// Returns the entry that an event would create, or `None` if the event does not qualify.
 pub(crate) fn candidate(event: &Event, settings: SuppressionSettings) -> Option<Entry> {
     if !settings.automatic {
         return None;
     }
     let unknown = Some(Reason::UnknownRecipient);
     let (cause, note) = match (event.kind, &event.detail) {
-        // Mail without a sender is a report, and its recipient may be forged.
+        // Mail with a null sender is a DSN, and its recipient may be forged.
         (Kind::Bounced, Detail::Attempt(attempt))
             if attempt.reason == unknown && !attempt.smart_host && !event.sender.is_empty() =>
         {
@@ -94,7 +96,8 @@ fn is_complaint_type(feedback_type: &str) -> bool {
         .any(|other| feedback_type.eq_ignore_ascii_case(other))
 }
 
-/// Decides on the `candidate` of `event`, given the address's entry and its first refusal.
+/// Decides what to do with the `candidate` entry for `event`, given the address's existing entry
+/// and first rejection.
 pub(crate) fn decide(
     event: &Event,
     candidate: &Entry,
@@ -107,7 +110,8 @@ pub(crate) fn decide(
     if candidate.cause == Cause::Complaint {
         return Decision::Suppress;
     }
-    // Mail that was already under way must not count against an address that a person then removes from the list.
+    // Mail already in flight must not count against an address that someone then removes from the
+    // list.
     if existing.is_some_and(|existing| existing.cause == Cause::Bounce) {
         return Decision::Ignore;
     }
@@ -116,7 +120,7 @@ pub(crate) fn decide(
     };
     let is_other_day = event.time_ms / DAY_MS != first.time_ms / DAY_MS
         && event.time_ms.abs_diff(first.time_ms) >= REJECTION_GAP_MIN_MS;
-    // The same report may arrive again a day later.
+    // The same DSN may arrive again a day later.
     if is_other_day && FirstRejection::from_event(event).message != first.message {
         Decision::Suppress
     } else {

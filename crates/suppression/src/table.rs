@@ -1,4 +1,4 @@
-//! Reads and writes entries in the queue.
+//! Reads and writes suppression entries in the queue's shards.
 
 use std::collections::BTreeMap;
 
@@ -13,33 +13,34 @@ use resource::SuppressionSettings;
 use crate::entry::{Entry, PREFIX, domain_pattern, key};
 use crate::rule::{self, Decision, FirstRejection, REJECTION_TTL_MS};
 
-/// Tries of a conditional write. Each conflict means that another writer succeeded, so few are needed.
+/// Maximum attempts of a conditional write. Each conflict means another writer succeeded, so few
+/// are needed.
 const WRITE_TRIES: usize = 8;
-/// Records that one call lists: some hundred KiB.
+/// Records per list call, a few hundred KiB.
 const PAGE_RECORDS: u32 = 2_000;
-/// Shards that an import writes to at the same time. Mail waits behind the batches in flight.
+/// Number of shards an import writes to concurrently. Mail waits behind the batches in flight.
 const SHARD_CONCURRENCY: usize = 4;
 
-/// The lists of all tenants. Tenants and addresses must be normalized.
+/// The suppression lists of all tenants. Tenants and addresses must be normalized.
 pub struct Table {
     records: RecordsClient,
     shards: Vec<u32>,
 }
 
 impl Table {
-    /// Waits until the queue's shards are known.
+    /// Opens the table, waiting until the queue's shards are known.
     pub async fn open(queue: &QueueClient) -> Result<Table, CallError> {
         let records = queue.records();
         let shards = records.shards().await?;
         Ok(Table { records, shards })
     }
 
-    /// The entry that suppresses an address: its own, or else that of its domain.
+    /// Returns the entry that suppresses an address: its own, or else its domain's.
     pub async fn get(&self, tenant: &str, address: &str) -> Result<Option<Entry>, CallError> {
         Ok(self.covering(tenant, address).await?.into_iter().next())
     }
 
-    /// All entries that suppress an address: its own, then that of its domain.
+    /// Returns all entries that suppress an address: its own, then its domain's.
     pub async fn covering(&self, tenant: &str, address: &str) -> Result<Vec<Entry>, CallError> {
         let mut entries = Vec::from_iter(self.get_exact(tenant, address).await?);
         if let Some(domain) = domain_pattern(address) {
@@ -58,7 +59,7 @@ impl Table {
         Ok(found.iter().flatten().next().map(Entry::from_record))
     }
 
-    /// Adds an entry, or replaces the one that the address has.
+    /// Adds an entry, replacing any existing entry for the address.
     pub async fn put(&self, entry: &Entry) -> Result<(), CallError> {
         self.write_one(entry.to_write(None)).await
     }
@@ -82,7 +83,7 @@ impl Table {
         Ok(())
     }
 
-    /// The first `limit` wanted entries of one tenant or of all, in the order of their keys.
+    /// Returns the first `limit` entries that match `wanted`, for one tenant or all, in key order.
     pub async fn list(
         &self,
         tenant: Option<&str>,
@@ -110,8 +111,8 @@ impl Table {
         Ok(entries)
     }
 
-    /// The entries that follow the tenant and address `after`, in the order of their keys, and
-    /// whether more may follow. Reads at most `per_shard` records of each shard.
+    /// Returns the entries following the tenant and address in `after`, in key order, and whether
+    /// more may follow. Reads at most `per_shard` records from each shard.
     pub async fn page(
         &self,
         tenant: Option<&str>,
@@ -130,8 +131,9 @@ impl Table {
         Ok(merge_pages(try_join_all(reads).await?, per_shard as usize))
     }
 
-    /// Writes the entries that are new or end later than the existing ones, and returns their number. No two may have the same key.
-    /// After an error some may be written; the call can be repeated.
+    /// Writes the entries that are new or expire later than the existing ones, and returns their
+    /// count. Keys must be unique. After an error some entries may have been written; the call is
+    /// safe to retry.
     pub async fn merge(&self, entries: &[Entry]) -> Result<usize, CallError> {
         let mut by_shard: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
         for entry in entries {
@@ -197,7 +199,7 @@ fn merge_pages(pages: Vec<Vec<v1::Record>>, per_shard: usize) -> (Vec<Entry>, bo
     (entries, end.is_some())
 }
 
-/// How many of the first entries fit into one write; at least one.
+/// Returns how many leading entries fit in one write, at least one.
 fn batch_length(entries: &[&Entry]) -> usize {
     let mut bytes = 0;
     let fitting = entries.iter().take(RECORD_WRITES_MAX).take_while(|entry| {
@@ -207,8 +209,9 @@ fn batch_length(entries: &[&Entry]) -> usize {
     fitting.count().max(1)
 }
 
-/// Applies the rule to a bounce, a late bounce or a complaint, which must have its id and time. Repeating the call changes nothing.
-/// For a bounce the caller asks [`rule_covers`](crate::rule_covers) first.
+/// Applies the automatic suppression rule to a bounce, late bounce or complaint. The event must
+/// have its ID and time set. Idempotent. For a bounce, check [`rule_covers`](crate::rule_covers)
+/// first.
 pub async fn record_feedback(
     queue: &QueueClient,
     event: &Event,
@@ -222,7 +225,8 @@ pub async fn record_feedback(
     if !records.available() {
         return Ok(());
     }
-    // It is in the entry's shard, so that both change in one write, and outside the prefix that delivery nodes watch.
+    // The rejection record is in the entry's shard, so both change in one write. Its key is outside
+    // the prefix that delivery nodes watch.
     let refusal_key = Bytes::from(format!("refusal/{}/{}", entry.tenant, entry.address));
     for _ in 0..WRITE_TRIES {
         let found = records

@@ -1,4 +1,4 @@
-//! Client configurations by the CA bundles that they trust.
+//! Caches TLS client configs by the CA bundles that they trust.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,8 +7,8 @@ use keys::Certificate;
 
 use crate::TlsClients;
 
-/// Configurations that are kept. Above it all are dropped, which costs each server one full
-/// handshake.
+/// Maximum cached configs. When it is reached the cache is cleared, which costs one full handshake
+/// per server.
 const ENTRIES_MAX: usize = 1_000;
 
 /// The certificates of one Secret, in DER.

@@ -27,13 +27,13 @@ pub use cache::{ClientCache, MissingCa};
 pub use untrusted::CertificateRejection;
 use verifier::{AnyCertificate, Verifier};
 
-/// The configured CAs cannot be used.
+/// Error from setting up TLS with the configured CAs.
 #[derive(Debug, thiserror::Error)]
 pub enum CaError {
     /// The file cannot be read, or holds no certificate.
     #[error("{0}; --tls-ca names a file of certificates in PEM")]
     File(#[from] FileError),
-    /// The TLS library refuses its own settings: a defect.
+    /// The TLS library rejected its own settings, which indicates a bug.
     #[error("TLS cannot be set up: {0}")]
     Library(rustls::Error),
 }
@@ -53,7 +53,7 @@ impl TlsClients {
     /// Trusts the certificates in the file `ca`, the built-in roots and the system's trust store.
     ///
     /// # Errors
-    /// The file cannot be used.
+    /// Fails if the file is unreadable or has no usable certificate.
     pub fn new(ca: Option<&Path>) -> Result<TlsClients, CaError> {
         TlsClients::trusting(ca, Vec::new())
     }
@@ -79,8 +79,8 @@ impl TlsClients {
         })
     }
 
-    /// A copy that also trusts `more`. A resumed session shows no certificate, so the copy has a
-    /// session cache of its own.
+    /// Returns a copy that also trusts `more`. It gets its own session cache, because resumed
+    /// sessions skip certificate verification.
     fn extended(&self, more: Vec<Certificate>) -> TlsClients {
         let verifier = Arc::new(self.verifier.extended(more));
         let mut known = ClientConfig::clone(&self.verified);

@@ -44,7 +44,8 @@ pub fn verify_tls13(
     verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signed, algorithms)
 }
 
-/// The parser that validates chains goes first, so the key is the one that the CA certified.
+/// Extracts the public key. Prefers the parser used for chain validation, so that the key is the
+/// one that the CA certified.
 fn public_key(der: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
     if let Ok(parsed) = ParsedCertificate::try_from(der) {
         return Ok(parsed.subject_public_key_info());

@@ -42,7 +42,7 @@ impl Store {
         let (mut roots, mut pinned) = (RootCertStore::empty(), Vec::new());
         for certificate in certificates {
             if certificate.is_ca {
-                // One that cannot be a trust anchor is still pinned.
+                // A certificate that is unusable as a trust anchor is still pinned.
                 let _ = roots.add(CertificateDer::from(&certificate.der[..]));
             }
             pinned.push(certificate.der);

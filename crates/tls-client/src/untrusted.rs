@@ -1,20 +1,20 @@
-//! Why a server's certificate was refused, and what to do about it.
+//! Reasons for rejecting a server certificate, with advice for fixing them.
 
 use std::io;
 use std::sync::Arc;
 
 use rustls::{CertificateError, Error, OtherError};
 
-/// Why a server's certificate was refused.
+/// Why a server's certificate was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateRejection {
-    /// It expired this many days ago.
+    /// The certificate expired this many days ago.
     #[error("its certificate expired {0} day(s) ago")]
     Expired(i64),
-    /// It becomes valid in this many days.
+    /// The certificate becomes valid in this many days.
     #[error("its certificate is not valid for another {0} day(s)")]
     NotYetValid(i64),
-    /// It belongs to another host.
+    /// The certificate is for a different host.
     #[error("its certificate is for {names}, and not for {host}")]
     WrongName {
         /// The first names in the certificate.
@@ -22,19 +22,19 @@ pub enum CertificateRejection {
         /// The name that was connected to.
         host: String,
     },
-    /// It is self-signed, and not pinned.
+    /// The certificate is self-signed and not pinned.
     #[error("its certificate is signed by itself")]
     SelfSigned,
-    /// The chain ends at this issuer.
+    /// The chain ends at this unknown issuer.
     #[error("its certificate leads to the CA \"{0}\", which is not known")]
     UnknownCa(String),
-    /// It cannot be validated against a CA, for example because it has version 1.
+    /// The certificate cannot be validated against a CA, for example because it is X.509 version 1.
     #[error("{0}")]
     Invalid(Error),
 }
 
 impl CertificateRejection {
-    /// The cause of a failed handshake, if the verifier refused the certificate.
+    /// Extracts the reason from a handshake error, if the verifier rejected the certificate.
     pub fn from_io_error(error: &io::Error) -> Option<&CertificateRejection> {
         match error.get_ref()?.downcast_ref::<Error>()? {
             Error::InvalidCertificate(CertificateError::Other(other)) => other.0.downcast_ref(),

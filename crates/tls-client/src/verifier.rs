@@ -1,4 +1,4 @@
-//! Decides whether a certificate is the host's own: issued by a trusted CA, or pinned.
+//! Verifies server certificates, which must be issued by a trusted CA or pinned.
 
 use std::iter::once_with;
 use std::sync::Arc;

@@ -1,25 +1,26 @@
-//! What a sender keeps of one domain's MTA-STS policy, and when it fetches it again (RFC 8461 section 3.3). Times are milliseconds since
-//! 1970.
+//! Caching and refresh of one domain's MTA-STS policy (RFC 8461 section 3.3). Times are in
+//! milliseconds since the Unix epoch.
 
 use std::sync::Arc;
 
 use crate::sts::{Mode, Policy, Record};
 
-/// A policy holds at least so long, whatever its `max_age`: otherwise each message would cost a fetch.
+/// Minimum lifetime of a policy regardless of `max_age`, so that not every message causes a fetch.
 pub const LIFETIME_MS_MIN: u64 = 60_000;
-/// A policy is fetched again after a day, or after half its lifetime if that comes first (RFC 8461 section 3.3).
+/// A policy is fetched again after a day, or after half its lifetime if that comes first (RFC 8461
+/// section 3.3).
 pub const REFRESH_AFTER_MS: u64 = 24 * 3_600_000;
 /// After a failed fetch, the same id is not tried again for five minutes (RFC 8461 section 3.3).
 pub const BACK_OFF_MS: u64 = 5 * 60_000;
 
-/// A policy that was fetched.
+/// A fetched MTA-STS policy with its ID and fetch time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FetchedPolicy {
-    /// The id that the TXT record had.
+    /// The ID from the TXT record.
     pub id: String,
-    /// When.
+    /// When the policy was fetched.
     pub at_ms: u64,
-    /// What the host served.
+    /// The policy that the host served.
     pub policy: Arc<Policy>,
 }
 
@@ -29,12 +30,12 @@ impl FetchedPolicy {
         max_age.max(LIFETIME_MS_MIN)
     }
 
-    /// From then on it no longer holds.
+    /// Returns the time at which the policy expires.
     pub fn expires_ms(&self) -> u64 {
         self.at_ms.saturating_add(self.lifetime_ms())
     }
 
-    /// The form in which it is stored: a line with id and time, then the policy.
+    /// Serializes for storage: a line with the ID and time, then the policy.
     pub fn encode(&self) -> String {
         format!("{} {}\n{}", self.id, self.at_ms, self.policy)
     }
@@ -51,16 +52,17 @@ impl FetchedPolicy {
     }
 }
 
-/// A fetch that is due.
+/// A policy fetch that is due.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DueFetch {
-    /// The id under which its result is kept.
+    /// The ID under which to cache the result.
     pub id: String,
-    /// The policy is new or has changed, so mail waits for it. Otherwise it is only renewed.
+    /// Whether the policy is new or changed, so that mail waits for the fetch. Otherwise this is
+    /// only a refresh.
     pub is_news: bool,
 }
 
-/// What is known of one domain.
+/// The MTA-STS cache entry of one domain.
 #[derive(Clone, Debug, Default)]
 pub struct PolicyCacheEntry {
     fetched: Option<FetchedPolicy>,
@@ -69,22 +71,25 @@ pub struct PolicyCacheEntry {
 }
 
 impl PolicyCacheEntry {
-    /// The policy that holds. Neither a missing record nor a failed fetch ends it, because an attacker can cause both.
+    /// Returns the unexpired policy. A missing record or failed fetch does not invalidate it,
+    /// because an attacker can cause both.
     pub fn current(&self, now_ms: u64) -> Option<&FetchedPolicy> {
         let fetched = self.fetched.as_ref();
         fetched.filter(|fetched| now_ms < fetched.expires_ms())
     }
 
-    /// Whether to fetch the policy. `record`: what the DNS announces, if it answered and announces anything.
+    /// Returns the fetch that is due, if any. `record` is the domain's TXT record, if the lookup
+    /// found one.
     pub fn due_fetch(&self, record: Option<&Record>, now_ms: u64) -> Option<DueFetch> {
         let current = self.current(now_ms);
         let (id, is_new_policy) = match (record, current) {
             (Some(record), _) if current.is_none_or(|one| one.id != record.id) => {
                 (&record.id, true)
             }
-            // That is how a domain opts out (RFC 8461 section 8.3).
+            // This is how a domain opts out (RFC 8461 section 8.3).
             (None, Some(current)) if current.policy.mode == Mode::None => return None,
-            // Also without a record, which an attacker may suppress until the policy has expired (RFC 8461 section 10.2).
+            // Refresh even without a record, which an attacker may suppress until the policy
+            // expires (RFC 8461 section 10.2).
             (_, Some(current)) => {
                 // A policy that a wrong clock dated in the future is refreshed too.
                 let age = now_ms.abs_diff(current.at_ms);
@@ -103,12 +108,12 @@ impl PolicyCacheEntry {
         })
     }
 
-    /// Takes a policy that this sender has just fetched.
+    /// Stores a newly fetched policy and clears any failure.
     pub fn replace(&mut self, fetched: FetchedPolicy) {
         (self.fetched, self.failed) = (Some(fetched), None);
     }
 
-    /// Takes a policy that was stored, unless a later one is known.
+    /// Uses a policy from storage, unless a newer one is cached.
     pub fn adopt(&mut self, stored: FetchedPolicy) {
         let known = self.fetched.as_ref();
         if known.is_none_or(|known| known.at_ms < stored.at_ms) {
@@ -116,7 +121,7 @@ impl PolicyCacheEntry {
         }
     }
 
-    /// Notes that the fetch for this id failed.
+    /// Records a failed fetch for `id`.
     pub fn fail(&mut self, id: String, now_ms: u64) {
         self.failed = Some((id, now_ms));
     }

@@ -7,7 +7,7 @@ use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, KeyUsage, anchor_from_trusted
 
 use crate::sts::matches;
 
-/// Certificates above a host's own that are compared with the records. Real chains have up to four.
+/// Maximum issuer certificates matched against the records. Real chains have up to four.
 const ISSUERS_MAX: usize = 16;
 
 // The values of a record's fields (RFC 6698 section 2.1).
@@ -22,18 +22,19 @@ const SHA2_512: u8 = 2;
 /// One TLSA record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tlsa {
-    /// 2: it names an issuer (DANE-TA). 3: it names the host's own certificate (DANE-EE).
+    /// Certificate usage: 2 matches an issuer (DANE-TA), 3 the host's own certificate (DANE-EE).
     pub usage: u8,
     /// 0: the whole certificate. 1: its public key.
     pub selector: u8,
-    /// 0: as it is. 1: its SHA-256. 2: its SHA-512.
+    /// Matching type: 0 for an exact match, 1 for SHA-256, 2 for SHA-512.
     pub matching: u8,
-    /// What must match.
+    /// The certificate association data.
     pub data: Vec<u8>,
 }
 
 impl Tlsa {
-    /// The usages 0 and 1 need a list of CAs on which all mail servers agree, and there is no such list (RFC 7672 section 3.1.3).
+    /// The usages 0 and 1 need a list of CAs on which all mail servers agree, and there is no such
+    /// list (RFC 7672 section 3.1.3).
     fn is_usable(&self) -> bool {
         let is_well_formed = match self.matching {
             EXACT => !self.data.is_empty(),
@@ -59,40 +60,42 @@ impl Tlsa {
     }
 }
 
-/// The usable records of one host.
+/// The usable TLSA records of one host.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Dane {
     base: String,
-    /// The recipients' domain, where a certificate may bear that name. Without it, domains that share a host have equal values.
+    /// The recipient domain, set only if certificate names are checked. Otherwise domains that
+    /// share a host compare equal.
     domain: Option<String>,
     /// Sorted, never empty.
     records: Vec<Tlsa>,
 }
 
-/// Why the certificates of a host are not the ones that its records name.
+/// Why a host's certificates do not match its TLSA records.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DaneMismatch {
-    /// Its own certificate cannot be parsed.
+    /// The host's certificate cannot be parsed.
     #[error("its certificate cannot be read")]
     Unreadable,
-    /// No record names its certificate or an issuer that it sent.
+    /// No record matches the certificate or an issuer that the host sent.
     #[error("its certificate matches none of its TLSA records")]
     NoMatch,
-    /// An issuer matches, and the certificate is outside its dates.
+    /// An issuer matches, but the certificate is expired or not yet valid.
     #[error("its certificate has expired, or is not valid yet")]
     Dates,
-    /// An issuer matches, and no valid chain leads to it.
+    /// An issuer matches, but no valid chain leads to it.
     #[error(
         "no valid chain leads from its certificate to the issuer that its TLSA records name ({0})"
     )]
     Chain(String),
-    /// An issuer matches, and the certificate is not for this name.
+    /// An issuer matches, but the certificate is not valid for this name.
     #[error("its certificate is not for {0}")]
     Name(String),
 }
 
 impl Dane {
-    /// `base`: the host name below which the records were found. `domain`: whose MX host it is. `None`: no record is usable.
+    /// Builds a verifier from the records found for the TLSA base domain `base`, an MX host of
+    /// `domain`. Returns `None` if no record is usable.
     pub fn new(base: &str, domain: &str, mut records: Vec<Tlsa>) -> Option<Dane> {
         records.retain(Tlsa::is_usable);
         // Of each usage and selector only the strongest digest counts (RFC 7671 section 9).
@@ -114,15 +117,16 @@ impl Dane {
         })
     }
 
-    /// The TLSA base domain, which the handshake asks for (RFC 7672 section 8.1).
+    /// Returns the TLSA base domain, which is sent as SNI (RFC 7672 section 8.1).
     pub fn base(&self) -> &str {
         &self.base
     }
 
-    /// Checks a host's `end_entity` certificate and the `intermediates` that it sent. The handshake must still prove that the host has the key.
+    /// Checks a host's certificate `end_entity` and the intermediates `intermediates`. The
+    /// handshake must still prove possession of the key.
     ///
     /// # Errors
-    /// They do not match.
+    /// Fails if the certificates do not match the records.
     pub fn verify(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -130,7 +134,7 @@ impl Dane {
         now: UnixTime,
     ) -> Result<(), DaneMismatch> {
         let certificate = Certificate::from_der(end_entity).ok_or(DaneMismatch::Unreadable)?;
-        // Neither names nor dates count here (RFC 7672 section 3.1.1).
+        // DANE-EE ignores names and validity dates (RFC 7672 section 3.1.1).
         if self
             .records_with_usage(DANE_EE)
             .any(|one| one.matches_certificate(&certificate))
@@ -164,7 +168,8 @@ impl Dane {
                 None,
             )
             .map_err(broken)?;
-        // The base domain or the recipients' domain (RFC 7672 section 3.2.2), with wildcards as in section 3.2.3.
+        // The base domain or the recipients' domain (RFC 7672 section 3.2.2), with wildcards as in
+        // section 3.2.3.
         let is_for = |host: &String| certificate.names.iter().any(|name| matches(name, host));
         match is_for(&self.base) || self.domain.as_ref().is_some_and(is_for) {
             true => Ok(()),
@@ -176,7 +181,8 @@ impl Dane {
         self.records.iter().filter(move |one| one.usage == usage)
     }
 
-    /// The issuers that the records name. The host must send each, unless its record holds all of it (RFC 7672 section 3.1.2).
+    /// Returns the trust anchors that the records match. The host must send each one, unless its
+    /// record contains the full certificate (RFC 7672 section 3.1.2).
     fn issuers<'a>(&'a self, sent: &'a [CertificateDer<'_>]) -> Vec<CertificateDer<'a>> {
         let is_named = |der: &&[u8]| {
             let certificate = Certificate::from_der(der);

@@ -1,4 +1,4 @@
-//! What DANE and MTA-STS together demand of one host.
+//! Combines DANE and MTA-STS into the TLS requirement for one host.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,29 +6,29 @@ use std::sync::Arc;
 use crate::dane::Dane;
 use crate::sts::{Mode, Policy};
 
-/// What the DNS says of a host's TLSA records.
+/// The result of a host's TLSA lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TlsaStatus {
-    /// It has none, or an answer on the way to them is not signed.
+    /// The host has no records, or an answer leading to them is unsigned.
     Nothing,
-    /// The lookup failed, so it may have some.
+    /// The lookup failed, so records may exist.
     Unknown,
-    /// It has signed records, and none is usable.
+    /// The host has signed records, but none is usable.
     Unusable,
-    /// It has these signed records.
+    /// The host has these usable signed records.
     Usable(Dane),
 }
 
-/// What a connection to one host must meet to carry a domain's mail. Domains with equal demands may share connections. `Display` is for
-/// people.
+/// The TLS requirement for sending a domain's mail to one host. Domains with equal requirements may
+/// share connections. `Display` is human-readable.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum TlsRequirement {
     /// No policy applies.
     #[default]
     Nothing,
-    /// MTA-STS in the mode `testing`: nothing is demanded, and failures are recorded.
+    /// MTA-STS in `testing` mode: nothing is required, but failures are recorded.
     Testing {
-        /// The policy names the host.
+        /// Whether the policy lists the host.
         is_listed: bool,
     },
     /// MTA-STS: TLS, with a certificate for the host's name from a known CA (RFC 8461 section 4.2).
@@ -44,7 +44,8 @@ pub enum TlsRequirement {
 }
 
 impl TlsRequirement {
-    /// Decides for a host. DANE goes first: MTA-STS must not override it (RFC 8461 section 2).
+    /// Determines the requirement for a host. DANE takes precedence over MTA-STS (RFC 8461 section
+    /// 2).
     pub fn for_host(host: &str, tlsa: TlsaStatus, policy: Option<&Policy>) -> TlsRequirement {
         let sts = policy.map(|policy| (policy.mode, policy.allows(host)));
         match (tlsa, sts) {
@@ -60,7 +61,7 @@ impl TlsRequirement {
         }
     }
 
-    /// Mail must not go to the host in clear.
+    /// Returns whether plaintext delivery to the host is forbidden.
     pub fn requires_tls(&self) -> bool {
         !matches!(
             self,
@@ -68,7 +69,7 @@ impl TlsRequirement {
         )
     }
 
-    /// It comes from TLSA records, or from the failure to get them.
+    /// Returns whether the requirement comes from TLSA records or a failed TLSA lookup.
     pub fn is_dane(&self) -> bool {
         matches!(
             self,

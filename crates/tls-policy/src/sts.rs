@@ -1,15 +1,15 @@
-//! The two texts of MTA-STS: the TXT record that announces a policy (RFC 8461 section 3.1), and the policy (section 3.2).
+//! Parses the MTA-STS TXT record (RFC 8461 section 3.1) and policy (section 3.2).
 
 use std::fmt;
 use std::time::Duration;
 
 /// Where the policy host serves the policy.
 pub const POLICY_PATH: &str = "/.well-known/mta-sts.txt";
-/// Octets of a policy, as RFC 8461 section 3.3 suggests.
+/// Maximum size of a policy in bytes, as RFC 8461 section 3.3 suggests.
 pub const POLICY_BYTES_MAX: usize = 64 * 1024;
 /// The longest lifetime of a policy in seconds, about a year (RFC 8461 section 3.2).
 const MAX_AGE_SECONDS_MAX: u64 = 31_557_600;
-/// Characters of an id (RFC 8461 section 3.1).
+/// Maximum length of a policy ID (RFC 8461 section 3.1).
 const ID_CHARS_MAX: usize = 32;
 const VERSION: &str = "STSv1";
 
@@ -23,32 +23,32 @@ pub fn policy_host(domain: &str) -> String {
     format!("mta-sts.{domain}")
 }
 
-/// The TXT record.
+/// An MTA-STS TXT record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// Changes whenever the policy does.
+    /// The policy ID, which changes whenever the policy does.
     pub id: String,
 }
 
 /// Why TXT records announce no policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
-    /// None is about MTA-STS.
+    /// There is no MTA-STS record.
     #[error("no TXT record begins with `v=STSv1;`")]
     Missing,
-    /// More than one is.
+    /// There is more than one MTA-STS record.
     #[error("several TXT records begin with `v=STSv1;`, so senders ignore all of them")]
     Several,
-    /// The one record breaks the grammar in this way.
+    /// The record is malformed for the given reason.
     #[error("the TXT record is not valid: {0}")]
     Malformed(&'static str),
 }
 
 impl Record {
-    /// Finds the record among all TXT records of its name, each with its strings joined.
+    /// Finds the MTA-STS record among a name's TXT records, each with its strings concatenated.
     ///
     /// # Errors
-    /// There is not exactly one, or it is not valid. The domain then announces no policy.
+    /// Fails unless there is exactly one and it is valid. The domain then announces no policy.
     pub fn from_txt_records<T: AsRef<[u8]>>(txt_records: &[T]) -> Result<Record, RecordError> {
         let mut ours = txt_records.iter().filter_map(|record| {
             let rest = record.as_ref().strip_prefix(b"v=STSv1")?;
@@ -58,7 +58,7 @@ impl Record {
         if ours.next().is_some() {
             return Err(RecordError::Several);
         }
-        // Other fields are extensions, and of a repeated one the first counts.
+        // Other fields are extensions. If a field repeats, the first one counts.
         let id = fields
             .split(|byte| *byte == b';')
             .find_map(|field| field.trim_ascii().strip_prefix(b"id="))
@@ -76,9 +76,9 @@ impl Record {
 /// What a sender does when a host does not meet the policy (RFC 8461 section 5).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// It sends no mail there.
+    /// Do not deliver to the host.
     Enforce,
-    /// It sends the mail all the same.
+    /// Deliver anyway.
     Testing,
     /// The domain has withdrawn its policy.
     None,
@@ -97,27 +97,28 @@ impl fmt::Display for Mode {
 /// A domain's policy. `Display` writes it as its host would serve it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
-    /// How it is applied.
+    /// How the policy is enforced.
     pub mode: Mode,
     /// Patterns of the hosts that may get the mail, in lower case; see [`matches()`].
     pub mx: Vec<String>,
-    /// How long it holds after it was fetched.
+    /// How long the policy stays valid after it is fetched.
     pub max_age: Duration,
 }
 
-/// Why a text is no policy.
+/// Error from parsing an MTA-STS policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct PolicyError(&'static str);
 
 impl Policy {
-    /// Parses a policy. Lines end in CRLF or LF. Unknown lines are ignored, and of a repeated field other than `mx` the first counts.
+    /// Parses a policy. Lines end in CRLF or LF. Unknown lines are ignored, and of a repeated field
+    /// other than `mx` the first counts.
     ///
     /// # Errors
     /// A required field is missing or not valid.
     pub fn parse(text: &[u8]) -> Result<Policy, PolicyError> {
         let text = String::from_utf8_lossy(text);
-        // Editors put a byte order mark there, and the owner still means the policy.
+        // Tolerate a byte order mark, which editors add.
         let text = text.trim_start_matches('\u{feff}');
         let values = |name: &'static str| {
             let fields = text.lines().filter_map(|line| line.split_once(':'));
@@ -175,7 +176,8 @@ fn is_pattern(pattern: &str) -> bool {
     name.split('.').all(is_label)
 }
 
-/// Whether a pattern matches a host. `*.` stands for exactly one label at the left (RFC 8461 section 4.1).
+/// Whether a pattern matches a host. `*.` stands for exactly one label at the left (RFC 8461
+/// section 4.1).
 pub fn matches(pattern: &str, mx_host: &str) -> bool {
     let host = mx_host.trim_end_matches('.');
     // A backslash escapes a dot within a label, so the text would not show where the labels end.

@@ -1,4 +1,4 @@
-//! The keys of an issuer, as it publishes them.
+//! An issuer's JSON Web Key Set (JWKS).
 
 use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_FIXED, RSA_PKCS1_2048_8192_SHA256, RsaPublicKeyComponents, UnparsedPublicKey,
@@ -9,12 +9,12 @@ use serde::Deserialize;
 
 use crate::TokenError;
 
-/// What is no list of keys.
+/// Error from parsing a JSON Web Key Set.
 #[derive(Debug, thiserror::Error)]
 #[error("it is no JSON Web Key Set (RFC 7517): {0}")]
 pub struct KeysError(#[from] serde_json::Error);
 
-/// Keys that an issuer signs with. Those of kinds that are not known here are passed by.
+/// An issuer's public signing keys. Unsupported key types are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Keys(Vec<Key>);
 
@@ -37,7 +37,7 @@ struct Set {
     keys: Vec<Written>,
 }
 
-/// RFC 7518 section 6.
+/// A JSON Web Key as published (RFC 7518 section 6).
 #[derive(Deserialize)]
 struct Written {
     kty: String,
@@ -68,10 +68,10 @@ impl Written {
 }
 
 impl Keys {
-    /// Of what an issuer publishes at its `jwks_uri`.
+    /// Parses the document at an issuer's `jwks_uri`.
     ///
     /// # Errors
-    /// It is something else.
+    /// Fails if it is not a JSON Web Key Set.
     pub fn parse(text: &str) -> Result<Keys, KeysError> {
         let set: Set = serde_json::from_str(text)?;
         let keys = set.keys.into_iter().filter_map(|written| {
@@ -84,12 +84,12 @@ impl Keys {
         Ok(Keys(keys.collect()))
     }
 
-    /// There are none.
+    /// Returns whether the set has no usable key.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// A token that names a key is signed with that one, any other with one of all.
+    /// Verifies a signature with the key named by `id`, or with any key if the token names none.
     pub(crate) fn verify(
         &self,
         algorithm: &str,
@@ -100,7 +100,7 @@ impl Keys {
         let named = |key: &&Key| id.is_none() || key.id.as_deref() == id;
         let mut keys = self.0.iter().filter(named).peekable();
         keys.peek().ok_or(TokenError::UnknownKey)?;
-        // The key says how it signs, and not who brings a token.
+        // The key type determines the algorithm; the token cannot choose another.
         let good = |key: &Key| match (&key.public, algorithm) {
             (PublicKey::Rsa(n, e), "RS256") => {
                 let key = RsaPublicKeyComponents { n, e };

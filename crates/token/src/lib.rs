@@ -21,52 +21,54 @@ use serde::de::DeserializeOwned;
 pub use keys::{Keys, KeysError};
 pub use service::ServiceAccount;
 
-/// Octets of a token that is looked at: those of Kubernetes have about 1,200, and an SMTP client can send 12,288 in base64.
+/// Maximum token size in bytes. Kubernetes tokens have about 1,200, and an SMTP client can send
+/// 12,288 in base64.
 const TOKEN_BYTES_MAX: usize = 9216;
-/// Clocks of issuer and node may differ by so much, seconds.
+/// Allowed clock skew between issuer and node, in seconds.
 const CLOCK_SKEW_SECONDS: u64 = 60;
 
-/// Why a token is not taken.
+/// Why a token is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// It is something else, perhaps a password.
+    /// The text is not a signed JWT; it may be a password.
     #[error("it is no signed token")]
     Malformed,
     /// It is signed with a key that the issuer does not publish.
     #[error("the issuer does not publish the key that it is signed with")]
     UnknownKey,
-    /// The signature is not that of the key.
+    /// The signature is invalid.
     #[error("its signature is wrong")]
     Signature,
-    /// It comes from somebody else.
+    /// The token has a different issuer.
     #[error("it comes from another issuer")]
     Issuer,
-    /// It is for another service.
+    /// The token is for a different audience.
     #[error("it is for another audience")]
     Audience,
-    /// Its time is over.
+    /// The token has expired.
     #[error("it has expired")]
     Expired,
-    /// Its time has not come.
+    /// The token is not valid yet.
     #[error("it is not valid yet")]
     NotYetValid,
-    /// It was issued for longer than [`Requirements::lifetime_max`], which this is.
+    /// The token's lifetime exceeds [`Requirements::lifetime_max`], given here in seconds.
     #[error(
         "it is valid for more than {0} seconds; lower its expirationSeconds, or raise access.maxTokenLifetimeSeconds of the RelayCluster"
     )]
     TooLongLived(u64),
 }
 
-/// What a token must be to be taken.
+/// The requirements that a token must meet.
 #[derive(Clone, Copy, Debug)]
 pub struct Requirements<'a> {
-    /// Who issues tokens, as they name it.
+    /// The expected `iss` claim.
     pub issuer: &'a str,
-    /// For whom they are.
+    /// The audience that the `aud` claim must include.
     pub audience: &'a str,
-    /// Seconds since 1970.
+    /// The current time, in seconds since the Unix epoch.
     pub now: u64,
-    /// Seconds from a token's issue to its expiry at most. Nobody tells us when its pod is deleted.
+    /// Maximum seconds from issue to expiry. Needed because a token stays valid here after its pod
+    /// is deleted.
     pub lifetime_max: u64,
 }
 
@@ -104,10 +106,10 @@ impl Audience {
     }
 }
 
-/// Checks a token; gives its subject.
+/// Verifies a token and returns its subject.
 ///
 /// # Errors
-/// [`TokenError`].
+/// See [`TokenError`].
 pub fn verify(token: &str, keys: &Keys, required: Requirements<'_>) -> Result<String, TokenError> {
     if token.len() > TOKEN_BYTES_MAX {
         return Err(TokenError::Malformed);
@@ -116,7 +118,7 @@ pub fn verify(token: &str, keys: &Keys, required: Requirements<'_>) -> Result<St
     let (header, claims) = signed.split_once('.').ok_or(TokenError::Malformed)?;
     let header: Header = part(header)?;
     let signature = decode(signature)?;
-    // Nothing else of it counts before this.
+    // Verify the signature before trusting any claim.
     keys.verify(
         &header.alg,
         header.kid.as_deref(),

@@ -1,6 +1,6 @@
-//! Whose a token of Kubernetes is.
+//! Identifies the Kubernetes ServiceAccount that a token belongs to.
 
-/// What the subject of a ServiceAccount's token begins with.
+/// The subject prefix of ServiceAccount tokens.
 const PREFIX: &str = "system:serviceaccount:";
 
 /// A ServiceAccount of Kubernetes.
@@ -13,7 +13,7 @@ pub struct ServiceAccount<'a> {
 }
 
 impl<'a> ServiceAccount<'a> {
-    /// Of a token's subject; `None`: it is somebody else's.
+    /// Parses a token's subject. Returns `None` if it is not a ServiceAccount.
     pub fn from_subject(subject: &'a str) -> Option<ServiceAccount<'a>> {
         let (namespace, name) = subject.strip_prefix(PREFIX)?.split_once(':')?;
         let is_whole = !namespace.is_empty() && !name.is_empty() && !name.contains(':');

@@ -1,4 +1,4 @@
-//! Tokens of an issuer whose keys are made here.
+//! Token verification tests with locally generated issuer keys.
 
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::{KeyPair as RsaKeyPair, KeySize};
@@ -28,7 +28,7 @@ impl Signer {
         Signer::P256(EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key"))
     }
 
-    /// As the issuer publishes it.
+    /// Returns the public key as a JWK.
     fn published(&self, id: &str) -> Value {
         let text = |bytes: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(bytes);
         match self {
@@ -70,7 +70,7 @@ impl Signer {
     }
 }
 
-/// As Kubernetes makes them.
+/// Returns claims as Kubernetes issues them.
 fn claims() -> Value {
     json!({
         "aud": ["postroad"], "exp": NOW + 3600, "iat": NOW, "nbf": NOW, "iss": ISSUER, "jti": "1", "sub": SUBJECT,

@@ -1,7 +1,9 @@
-//! Verifies a message in a file against records in another, and prints the field that an edge would add.
+//! Verifies a message in a file against records in another, and prints the field that an edge would
+//! add.
 //!
-//! `verify MESSAGE ZONE CLIENT HELO SENDER [ROUNDS]`. ZONE has a TXT record on each line: its name, a space, its text. SENDER may be
-//! empty. With ROUNDS it also prints the time of each step, which is CPU time: nothing waits, and there is one thread.
+//! `verify MESSAGE ZONE CLIENT HELO SENDER [ROUNDS]`. ZONE has a TXT record on each line: its name,
+//! a space, its text. SENDER may be empty. With ROUNDS it also prints the time of each step, which
+//! is CPU time: nothing waits, and there is one thread.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -12,7 +14,7 @@ use dns::{Resolver, Scripted};
 use mail::Mailbox;
 use verify::Verifier;
 
-/// Octets of the body that come at once, as from a socket.
+/// Size of each body chunk in bytes, as if read from a socket.
 const PIECE_BYTES: usize = 16 * 1024;
 const STEPS: [&str; 5] = ["spf+iprev", "header", "body", "finish", "field"];
 

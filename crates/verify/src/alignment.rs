@@ -9,12 +9,12 @@ use crate::DEADLINE;
 use crate::text::{is_within, shared_labels};
 use crate::tree_walk::{LookupError, Lookups};
 
-/// How close an authenticated domain must be to the one in From (RFC 9989 section 4.4).
+/// How closely an authenticated domain must match the From domain (RFC 9989 section 4.4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Alignment {
-    /// They have the same organizational domain.
+    /// The domains have the same organizational domain.
     Relaxed,
-    /// They are the same.
+    /// The domains are identical.
     Strict,
 }
 
@@ -26,7 +26,7 @@ pub struct AlignmentChecker {
 }
 
 impl AlignmentChecker {
-    /// One whose lookups end [`DEADLINE`] from now.
+    /// Creates a checker whose lookups time out [`DEADLINE`] from now.
     pub fn new(resolver: &Resolver) -> AlignmentChecker {
         AlignmentChecker::within(resolver, DEADLINE)
     }
@@ -38,7 +38,7 @@ impl AlignmentChecker {
         }
     }
 
-    /// Takes the organizational domain that an earlier walk found for `domain`.
+    /// Caches the organizational domain that an earlier tree walk found for `domain`.
     pub(crate) fn remember(&mut self, domain: &str, found: Result<String, LookupError>) {
         self.organizational_domains.insert(domain.to_owned(), found);
     }

@@ -1,5 +1,6 @@
-//! DNS block lists (RFC 5782). A list is believed only while it passes two controls: lists that were given up list everybody, and
-//! lists that turn a resolver away answer with codes that look like listings.
+//! DNS block lists (RFC 5782). A list is trusted only while it passes two test lookups, because
+//! abandoned lists list every address, and lists that block a resolver return codes that look like
+//! listings.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -11,33 +12,34 @@ use tokio::time::{Instant, timeout_at};
 use crate::text::printable;
 use crate::timeout_reason;
 
-/// How long a list is waited for, controls included: a client waits meanwhile, and lists answer in milliseconds.
+/// Timeout for a list, including its test lookups. An SMTP client is waiting, and lists answer in
+/// milliseconds.
 pub const DEADLINE: Duration = Duration::from_secs(5);
-/// Octets of a list's own text that are kept: a sentence and a link, in one line of a reply.
+/// Maximum bytes kept of a list's TXT explanation: a sentence and a link, on one reply line.
 const TEXT_BYTES_MAX: usize = 200;
-/// Every list has the first and none has the second (RFC 5782 section 5).
+/// The test addresses that every list must and must not contain (RFC 5782 section 5).
 const ALWAYS_LISTED: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 const NEVER_LISTED: Ipv4Addr = Ipv4Addr::LOCALHOST;
 
-/// What a list says of a client.
+/// The result of checking a client against a block list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Listing {
-    /// It is not listed, or only with answers that do not count.
+    /// The client is not listed, or only with return codes that are ignored.
     NotListed,
-    /// It is listed, and the list passed its controls.
+    /// The client is listed, and the list passed its test lookups.
     Listed {
-        /// The answer that counts.
+        /// The matching return code.
         answer: Ipv4Addr,
-        /// What the list says about it, in printable ASCII.
+        /// The list's explanation, in printable ASCII.
         text: Option<String>,
     },
-    /// There was no answer; the text says why.
+    /// The lookup failed for the given reason.
     Unknown(String),
-    /// The list is not believed; the text says why and what to do.
+    /// The list is malfunctioning and is ignored. The text gives the cause and remedy.
     Broken(String),
 }
 
-/// One list. It keeps nothing: the answers to its controls come from the resolver's cache.
+/// A DNS block list. Stateless: the resolver caches the test lookups.
 #[derive(Clone, Debug)]
 pub struct BlockList {
     zone: Arc<str>,
@@ -45,8 +47,8 @@ pub struct BlockList {
 }
 
 impl BlockList {
-    /// The list at `zone`. Only `answers` count as listings; without any, all of 127.0.0.0/8 does but for 127.0.0.1 and
-    /// 127.255.255.0/24, which lists use as error codes.
+    /// Creates a list for `zone`. Only `answers` count as listings. If it is empty, all of
+    /// 127.0.0.0/8 counts except the error codes 127.0.0.1 and 127.255.255.0/24.
     pub fn new(zone: &str, answers: &[Ipv4Addr]) -> BlockList {
         BlockList {
             zone: zone.trim_end_matches('.').into(),
@@ -54,12 +56,12 @@ impl BlockList {
         }
     }
 
-    /// Its zone, without final dot.
+    /// Returns the zone, without a trailing dot.
     pub fn zone(&self) -> &str {
         &self.zone
     }
 
-    /// What the list says of a client, within [`DEADLINE`].
+    /// Checks a client against the list, within [`DEADLINE`].
     pub async fn check(&self, resolver: &Resolver, client: IpAddr) -> Listing {
         let (client, end) = (client.to_canonical(), Instant::now() + DEADLINE);
         let answer = match timeout_at(end, self.listed(resolver, client)).await {
@@ -93,7 +95,7 @@ impl BlockList {
             return Err(self.broken(&format!("lists {NEVER_LISTED}, which no working list does")));
         }
         if always.is_empty() {
-            // A list of IPv4 addresses alone works, and says nothing of this client.
+            // An IPv4-only list is healthy, but has no information about this client.
             if client.is_ipv6() && !self.ask(resolver, ALWAYS_LISTED.into()).await?.is_empty() {
                 return Ok(None);
             }
@@ -104,7 +106,7 @@ impl BlockList {
         Ok(answers.into_iter().filter(counts).min())
     }
 
-    /// The answers for an address, of which none is an error code.
+    /// Returns the list's return codes for an address, or fails if one is an error code.
     async fn ask(&self, resolver: &Resolver, address: IpAddr) -> Result<Vec<Ipv4Addr>, Listing> {
         let answers = match resolver.ipv4(&self.name(address)).await {
             Answer::Found(answers) => answers,

@@ -1,28 +1,30 @@
-//! The `Authentication-Results` field (RFC 8601): ours, and whether a foreign one claims to be ours.
+//! Writes the `Authentication-Results` field (RFC 8601), and detects incoming ones that claim this
+//! server's ID.
 
 use crate::spf::SpfResult;
 use crate::text::{self, NAME_BYTES_MAX};
 use crate::{Outcome, Results, UNDECIDED, UNKNOWN_CLIENT};
 
-/// Octets that our field stays below, with all signatures and domains at their limits; that of ordinary mail has about 400.
+/// Upper bound on the generated field in bytes, with all signatures and domains at their limits. A
+/// typical field has about 400.
 pub const FIELD_BYTES_MAX: usize = 16 * 1024;
-/// Octets of a reason: a sentence with a domain and a term in it.
+/// Maximum bytes of a reason: one sentence with a domain and an SPF term.
 const REASON_BYTES_MAX: usize = 160;
-/// Octets after which a line is folded where it can be (RFC 5322 section 2.1.1).
+/// Line length in bytes after which the field is folded if possible (RFC 5322 section 2.1.1).
 const LINE_BYTES: usize = 78;
 
-/// Signs that a reader of the field could take for syntax.
+/// Characters that a parser of the field could interpret as syntax.
 const RESERVED: &[u8] = b"\"\\();=";
 
-/// A field that is being written.
+/// Builds the field, folding long lines.
 struct Writer {
     text: String,
-    /// Where its last line begins.
+    /// Offset of the start of the last line.
     line: usize,
 }
 
 impl Results {
-    /// The field, with its name and its last line end, in ASCII.
+    /// Formats the complete ASCII field, including its name and final CRLF.
     pub fn field(&self, authserv_id: &str) -> String {
         let id = value(authserv_id, NAME_BYTES_MAX);
         let mut out = Writer {
@@ -37,7 +39,7 @@ impl Results {
         if let Some(name) = &iprev.name {
             out.word(&format!("({})", sanitize(name, NAME_BYTES_MAX)));
         }
-        // Who reads only one SPF result reads the first.
+        // MAIL FROM goes first, because some parsers read only the first SPF result.
         if let Some(spf) = &self.mail_from {
             out.spf("smtp.mailfrom", spf);
         }
@@ -70,18 +72,19 @@ impl Writer {
         self.text.extend([method, "=", outcome.as_str()]);
         let reason = match reason {
             Some(UNKNOWN_CLIENT | UNDECIDED) => reason,
-            // The others name our name servers, which are no business of recipients.
+            // Other reasons name the relay's name servers, which recipients should not see.
             _ if outcome == Outcome::TempError => Some("no answer from the DNS"),
             _ => reason,
         };
         if let Some(reason) = reason {
-            // Our own sentences have no reserved signs, but may quote a record that does.
+            // The reason may quote a record that contains reserved characters.
             let reason = text::escaped(reason.as_bytes(), REASON_BYTES_MAX, RESERVED);
             self.word(&format!("reason={}", value(&reason, REASON_BYTES_MAX)));
         }
     }
 
-    /// The domain alone, for SPF proves no local part (RFC 8601 section 2.7.2).
+    /// Writes an SPF result with only the domain, because SPF does not authenticate the local part
+    /// (RFC 8601 section 2.7.2).
     fn spf(&mut self, identity: &str, spf: &SpfResult) {
         let reason = spf.problem.as_ref().map(ToString::to_string);
         self.result("spf", spf.outcome, reason.as_deref());
@@ -95,7 +98,7 @@ impl Writer {
     }
 
     fn word(&mut self, word: &str) {
-        // With the space before it and the semicolon that may follow.
+        // Count the leading space and a possible trailing semicolon.
         match self.text.len() - self.line + word.len() + 2 > LINE_BYTES {
             true => self.fold(),
             false => self.text.push(' '),
@@ -110,7 +113,7 @@ impl Writer {
     }
 }
 
-/// A token, or else a quoted string (RFC 2045 section 5.1).
+/// Formats `text` as a token if possible, or else as a quoted string (RFC 2045 section 5.1).
 fn value(text: &str, bytes_max: usize) -> String {
     let text = sanitize(text, bytes_max);
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_' | '+');
@@ -120,16 +123,18 @@ fn value(text: &str, bytes_max: usize) -> String {
     }
 }
 
-/// Signs are replaced, not escaped: many filters split this field at semicolons or search it for `dkim=pass`, quotes or not.
+/// Replaces reserved characters with `?`. Escaping is not enough: many filters split the field at
+/// semicolons or search it for `dkim=pass`, ignoring quotes.
 fn sanitize(text: &str, bytes_max: usize) -> String {
     let is_reserved = |c: char| RESERVED.iter().any(|byte| char::from(*byte) == c);
     text::printable(text.as_bytes(), bytes_max).replace(is_reserved, "?")
 }
 
-/// Whether a field with this value (all that follows the colon) must go because a reader could take it for one that
-/// `authserv_id` wrote (RFC 8601 section 5). In doubt it must.
+/// Returns whether a field value (the text after the colon) could be read as written by
+/// `authserv_id`, so that the field must be removed (RFC 8601 section 5). Ambiguous values return
+/// true.
 pub fn claims_authserv_id(value: &[u8], authserv_id: &str) -> bool {
-    // An octet that is no UTF-8 may be white space in the reader's character set.
+    // An invalid UTF-8 byte may be whitespace in the reader's charset.
     let value = String::from_utf8_lossy(value).replace(char::REPLACEMENT_CHARACTER, " ");
     let id = authserv_id.trim_end_matches('.');
     let rest = after_comments(&value);
@@ -143,7 +148,7 @@ fn begins_with_id(text: &str, id: &str) -> bool {
     let mut rest = text;
     let unquoted: String;
     if let Some(quoted) = rest.strip_prefix('"') {
-        // Its end needs no search: the closing quote ends the name.
+        // No need to find the closing quote: it ends the name anyway.
         unquoted = quoted.replace(['\\', '\r', '\n'], "");
         rest = unquoted.trim_start();
     }
@@ -152,7 +157,7 @@ fn begins_with_id(text: &str, id: &str) -> bool {
             || matches!(c, '.' | '-' | '_')
             || !c.is_ascii() && !c.is_whitespace()
     };
-    // The id itself may have any sign in it.
+    // The ID itself may contain any character.
     let is_same = rest
         .split_at_checked(id.len())
         .is_some_and(|(start, behind)| {
@@ -160,11 +165,12 @@ fn begins_with_id(text: &str, id: &str) -> bool {
         });
     let (name, behind) = rest.split_at(rest.find(|c| !in_name(c)).unwrap_or(rest.len()));
     let is_same_domain = || text::domain(name).is_some_and(|name| Some(name) == text::domain(id));
-    // No valid field has an encoded word here, and some libraries decode it before a filter sees the field.
+    // No valid field has an encoded word here, and some libraries decode it before a filter sees
+    // the field.
     is_same || behind.starts_with("=?") || is_same_domain()
 }
 
-/// What follows white space and comments, which nest (RFC 5322 section 3.2.2).
+/// Skips leading whitespace and nested comments (RFC 5322 section 3.2.2).
 fn after_comments(text: &str) -> &str {
     let (mut depth, mut escaped) = (0_usize, false);
     for (at, c) in text.char_indices() {
@@ -180,7 +186,7 @@ fn after_comments(text: &str) -> &str {
     ""
 }
 
-/// The same for a reader that ends each comment at the first closing parenthesis.
+/// Skips leading comments like a parser that ends each at the first closing parenthesis.
 fn after_flat_comments(text: &str) -> &str {
     let mut rest = text.trim_start();
     while let Some((_, behind)) = rest.strip_prefix('(').and_then(|rest| rest.split_once(')')) {

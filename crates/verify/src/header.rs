@@ -1,15 +1,15 @@
-//! A header block as fields, octet for octet.
+//! Splits a header block into fields without changing any byte.
 
 use memchr::memchr;
 
-/// One field.
+/// A raw header field.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Field<'a> {
-    /// Without white space before the colon.
+    /// The name, without whitespace before the colon.
     pub(crate) name: &'a [u8],
-    /// All of it, with its folds and its last line end.
+    /// The entire field, including folds and the final line ending.
     pub(crate) raw: &'a [u8],
-    /// All that follows the colon.
+    /// The text after the colon.
     pub(crate) value: &'a [u8],
 }
 
@@ -19,7 +19,8 @@ impl Field<'_> {
     }
 }
 
-/// The fields up to the first empty line. A line that is no field is passed over, so that it hides none below it.
+/// Returns the fields before the first blank line. Non-field lines are skipped, so that they cannot
+/// hide later fields.
 pub(crate) fn fields(mut block: &[u8]) -> Vec<Field<'_>> {
     let mut fields = Vec::new();
     while !matches!(block, [] | [b'\n', ..] | [b'\r', b'\n', ..]) {

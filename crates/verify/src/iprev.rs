@@ -1,4 +1,4 @@
-//! Whether an address has a name that leads back to it (RFC 8601 section 3).
+//! Forward-confirmed reverse DNS, the `iprev` check (RFC 8601 section 3).
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -9,21 +9,23 @@ use futures::stream::FuturesUnordered;
 
 use crate::{DEADLINE, Outcome, timeout_reason};
 
-/// Names of one address that are followed, as in SPF (RFC 7208 section 4.6.4); an address has one as a rule.
+/// Maximum PTR names followed per address, as in SPF (RFC 7208 section 4.6.4). Most addresses have
+/// one.
 pub(crate) const NAMES_MAX: usize = 10;
 
-/// What the reverse tree says of an address.
+/// The result of the reverse DNS check for an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Iprev {
-    /// Pass; Fail: no name leads back; PermError: there is no PTR record; or TempError.
+    /// `Pass`, `Fail` (no name resolves to the address), `PermError` (no PTR record) or
+    /// `TempError`.
     pub outcome: Outcome,
-    /// The address; 0.0.0.0 where it is not known.
+    /// The checked address, or 0.0.0.0 if it is unknown.
     pub address: IpAddr,
-    /// A name that leads back to it.
+    /// A PTR name that resolves back to the address.
     pub name: Option<String>,
-    /// The names in its PTR records, at most ten.
+    /// The address's PTR names, at most ten.
     pub names: Vec<String>,
-    /// Why it is no pass.
+    /// Why the check did not pass.
     pub reason: Option<String>,
 }
 

@@ -1,13 +1,15 @@
-//! Who a message is from, as far as that can be proved: SPF, DKIM, DMARC, the client's reverse name, and DNS block lists.
+//! Authenticates inbound mail with SPF, DKIM, DMARC, reverse DNS and DNS block lists.
 //!
-//! A [`Verifier`] begins a [`Verification`] at MAIL. That takes the header block, then the body in pieces, and gives [`Results`],
-//! which write themselves as an `Authentication-Results` field. Lookups run while the content arrives. Trouble with name servers is
-//! [`Outcome::TempError`] and never leads to a refusal.
+//! A [`Verifier`] starts a [`Verification`] at MAIL. It consumes the header block and then the body
+//! in chunks, and yields [`Results`], which can be formatted as an `Authentication-Results` field.
+//! Lookups run while the content arrives. DNS failures give [`Outcome::TempError`] and never cause
+//! a rejection.
 //!
-//! The `mail-auth` crate, which signs our mail, does not verify it. It takes a message whole, and an edge holds only the header
-//! block. And it asks a resolver of its own: its cache parameters are synchronous, so they cannot lead a question to
-//! [`dns::Resolver`], and of several SPF or DMARC records it takes the first where the standards demand an error. The tests use it
-//! as an independent signer, and compare DMARC results with its own.
+//! The `mail-auth` crate signs outbound mail but is not used for verification. It needs the whole
+//! message, while an edge holds only the header block. Its cache hooks are synchronous, so its
+//! lookups cannot go through [`dns::Resolver`]. It also takes the first of several SPF or DMARC
+//! records, where the standards require an error. The tests use it as an independent signer and
+//! compare DMARC results with it.
 
 mod alignment;
 pub mod blocklist;
@@ -30,33 +32,33 @@ pub use results::Results;
 pub use text::shared_labels;
 pub use verification::{Verification, Verifier};
 
-/// How long the lookups of a check may take. They all run at once, so no message waits longer. RFC 7208 section 4.6.4 asks for at
-/// least this much.
+/// Timeout for the lookups of a check. They run concurrently, so no message waits longer. RFC 7208
+/// section 4.6.4 asks for at least this much.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
-/// What a check came to, in the words of RFC 8601 section 2.7.
+/// The result of an authentication check (RFC 8601 section 2.7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Outcome {
     /// There was nothing to check.
     None,
-    /// Proved.
+    /// Authentication succeeded.
     Pass,
-    /// Disproved.
+    /// Authentication failed.
     Fail,
-    /// SPF: the domain doubts that the client is its own.
+    /// SPF: the client is probably not authorized.
     SoftFail,
     /// SPF: the domain asserts nothing. DKIM: the signature cannot be read.
     Neutral,
     /// DKIM: the signature is not acceptable here.
     Policy,
-    /// The DNS gave no answer; a later attempt may get one.
+    /// A DNS lookup failed; a retry may succeed.
     TempError,
-    /// What is published or written cannot be used.
+    /// The published record or the signature is unusable.
     PermError,
 }
 
 impl Outcome {
-    /// As it stands in `Authentication-Results`.
+    /// Returns the keyword used in `Authentication-Results`.
     pub fn as_str(self) -> &'static str {
         match self {
             Outcome::None => "none",
@@ -77,15 +79,15 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// Why a lookup that met its deadline has no answer.
+/// Formats the reason for a lookup that timed out.
 fn timeout_reason(what: &str, deadline: Duration) -> String {
     let seconds = deadline.as_secs_f32();
     format!("{what}: the name servers give no answer within {seconds} s")
 }
 
-/// Why a lookup whose task ended early has no answer.
+/// The reason for a lookup whose task ended early.
 const LOOKUP_ABORTED: &str = "the lookup broke off";
-/// Why SPF and iprev were not tried.
+/// The reason for skipping SPF and iprev.
 const UNKNOWN_CLIENT: &str = "client address not known";
-/// Why DMARC is a temperror although its record was found.
+/// The reason for a DMARC temperror when the record itself was found.
 const UNDECIDED: &str = "SPF or DKIM of this domain could not be checked";

@@ -1,4 +1,4 @@
-//! All that was found out about one message.
+//! The combined authentication results of one message.
 
 use crate::Outcome;
 use crate::dkim::DkimResult;
@@ -6,10 +6,10 @@ use crate::dmarc::{DmarcResult, Policy};
 use crate::iprev::Iprev;
 use crate::spf::SpfResult;
 
-/// What a [`Verification`](crate::Verification) ends in.
+/// The results of a [`Verification`](crate::Verification).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Results {
-    /// The client's reverse name.
+    /// The reverse DNS check of the client.
     pub iprev: Iprev,
     /// SPF for the name in HELO or EHLO.
     pub helo: SpfResult,
@@ -17,13 +17,14 @@ pub struct Results {
     pub mail_from: Option<SpfResult>,
     /// The signatures, in the order of the header; those beyond the limit share one last result.
     pub dkim: Vec<DkimResult>,
-    /// One for each domain in From, and one for a From that is faulty; the worst first, and never empty. Passes are left out
-    /// unless all pass.
+    /// One result per From domain, plus one if From is invalid. Sorted worst first, and never
+    /// empty. Passes are omitted unless all domains pass.
     pub dmarc: Vec<DmarcResult>,
 }
 
 impl Results {
-    /// SPF for MAIL FROM, or for HELO where the sender is null (RFC 7208 section 2.4): the one that counts for DMARC.
+    /// SPF for MAIL FROM, or for HELO where the sender is null (RFC 7208 section 2.4): the one that
+    /// counts for DMARC.
     pub fn spf(&self) -> &SpfResult {
         self.mail_from.as_ref().unwrap_or(&self.helo)
     }
@@ -45,12 +46,12 @@ impl Results {
         &self.dmarc[0]
     }
 
-    /// What the owners of the domains in From want done with the message.
+    /// Returns the strictest DMARC disposition among the From domains.
     pub fn disposition(&self) -> Policy {
         self.dmarc().disposition
     }
 
-    /// Where they want it refused, the text of the reply: one line of ASCII.
+    /// Returns the reply text, one line of ASCII, if the disposition is to reject.
     pub fn refusal(&self) -> Option<String> {
         let dmarc = self.dmarc();
         (dmarc.disposition == Policy::Reject).then(|| match &dmarc.domain {

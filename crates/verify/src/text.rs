@@ -1,13 +1,13 @@
-//! Small things about names and about text that strangers wrote.
+//! Helpers for domain names and untrusted text.
 
 use mail::Domain;
 
-/// Octets of a name in the DNS, without final dot (RFC 1035 section 2.3.4).
+/// Maximum length of a DNS name in bytes, without the trailing dot (RFC 1035 section 2.3.4).
 pub(crate) const NAME_BYTES_MAX: usize = 253;
-/// Octets of one of its labels.
+/// Maximum length of a DNS label in bytes.
 const LABEL_BYTES_MAX: usize = 63;
 
-/// Whether the DNS can be asked for this, which has no final dot.
+/// Returns whether `name`, without a trailing dot, has valid lengths for a DNS query.
 pub(crate) fn is_name(name: &str) -> bool {
     let fits = |label: &str| (1..=LABEL_BYTES_MAX).contains(&label.len());
     name.len() <= NAME_BYTES_MAX && name.split('.').all(fits)
@@ -25,13 +25,13 @@ pub(crate) fn is_within(name: &str, parent: &str) -> bool {
     below.is_some_and(|below| below.is_empty() || below.ends_with('.'))
 }
 
-/// How many labels at the end of two names are the same.
+/// Returns the number of trailing labels that two names share.
 pub fn shared_labels(one: &str, other: &str) -> usize {
     let pairs = one.rsplit('.').zip(other.rsplit('.'));
     pairs.take_while(|(one, other)| one == other).count()
 }
 
-/// The first `bytes_max` octets, with `?` for each that is not printable ASCII.
+/// Returns the first `bytes_max` bytes, with `?` for each that is not printable ASCII.
 pub(crate) fn printable(text: &[u8], bytes_max: usize) -> String {
     let shown = |byte: &u8| match byte {
         b' '..=b'~' => char::from(*byte),
@@ -53,7 +53,7 @@ pub(crate) fn escaped(text: &[u8], bytes_max: usize, reserved: &[u8]) -> String 
     shown
 }
 
-/// A number of digits only; one that is too large counts as the largest.
+/// Parses a string of digits, saturating on overflow.
 pub(crate) fn number(text: &str) -> Option<u64> {
     let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     digits.then(|| text.parse().unwrap_or(u64::MAX))

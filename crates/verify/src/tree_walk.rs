@@ -8,11 +8,11 @@ use tokio::time::{Instant, timeout_at};
 use crate::text::is_within;
 use crate::timeout_reason;
 
-/// Queries of one walk. A longer name skips to its last seven labels, so that a sender cannot
+/// Maximum queries per walk. A longer name skips to its last seven labels, so that a sender cannot
 /// cause a query for each of a hundred labels.
 const QUERIES_MAX: usize = 8;
 
-/// A lookup got no answer. The text names the cause.
+/// A failed DNS lookup, with its cause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct LookupError(pub(crate) String);
@@ -51,7 +51,7 @@ pub(crate) struct Lookups {
     deadline: Instant,
 }
 
-/// What one walk found.
+/// The result of one DMARC tree walk.
 #[derive(Debug, Default)]
 pub(crate) struct TreeWalk {
     pub(crate) start: String,
@@ -59,7 +59,7 @@ pub(crate) struct TreeWalk {
     pub(crate) records: Vec<(String, String)>,
     /// The first domain that has several records. The walk ignores them.
     pub(crate) duplicated: Option<String>,
-    /// What ended the walk early.
+    /// The lookup failure that ended the walk early, if any.
     failure: Option<LookupError>,
 }
 
@@ -85,7 +85,7 @@ impl Lookups {
         self.visit(start, &targets(start)).await
     }
 
-    /// The walk as it would be if `start` had no record.
+    /// Walks the tree as if `start` had no record.
     pub(crate) async fn walk_parents(&self, start: &str) -> TreeWalk {
         self.visit(start, &targets(start)[1..]).await
     }
@@ -158,7 +158,7 @@ impl TreeWalk {
     }
 }
 
-/// The longest first.
+/// Returns the parent domains, longest first.
 fn parents(domain: &str) -> impl Iterator<Item = &str> {
     let dots = domain.match_indices('.');
     dots.map(move |(at, _)| &domain[at + 1..])

@@ -16,10 +16,10 @@ use crate::spf::{self, SpfError, SpfResult};
 use crate::tree_walk::{LookupError, Lookups};
 use crate::{DEADLINE, LOOKUP_ABORTED, Outcome, Results, UNKNOWN_CLIENT, header};
 
-/// What the tree walk from an author's domain gives: its policy and its organizational domain.
+/// The result of the tree walk for an author domain: its policy and its organizational domain.
 type AuthorLookup = (Discovery, Result<String, LookupError>);
 
-/// Begins verifications. Cheap to clone.
+/// Starts message verifications. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Verifier {
     resolver: Resolver,
@@ -32,16 +32,16 @@ pub struct Verification {
     client: IpAddr,
     /// The identities of HELO and MAIL FROM, not yet checked.
     identities: (SpfResult, Option<SpfResult>),
-    /// `None`: the client's address is not known.
+    /// The task that runs iprev and SPF, or `None` if the client's address is unknown.
     envelope: Option<AbortOnDropHandle<(Iprev, SpfResult, Option<SpfResult>)>>,
     authors: AuthorDomains,
-    /// One for each of the authors' domains.
+    /// One policy lookup per author domain.
     policies: Vec<AbortOnDropHandle<AuthorLookup>>,
     signatures: DkimVerifier,
 }
 
 impl Verifier {
-    /// One that asks this resolver, for at most [`DEADLINE`].
+    /// Creates a verifier with the default timeout, [`DEADLINE`].
     pub fn new(resolver: Resolver) -> Verifier {
         Verifier {
             resolver,
@@ -49,14 +49,14 @@ impl Verifier {
         }
     }
 
-    /// The same with another deadline.
+    /// Overrides the lookup timeout.
     #[must_use]
     pub fn with_deadline(self, deadline: Duration) -> Verifier {
         Verifier { deadline, ..self }
     }
 
-    /// Starts SPF and the reverse lookup, as a task of the current runtime. `helo` is as the client wrote it; `sender` is `None`
-    /// for the null sender.
+    /// Starts SPF and the reverse lookup, as a task of the current runtime. `helo` is as the client
+    /// wrote it; `sender` is `None` for the null sender.
     pub fn begin(&self, client: IpAddr, helo: &str, sender: Option<&Mailbox>) -> Verification {
         let mut verification = self.begin_without_address(helo, sender);
         let client = client.to_canonical();
@@ -75,8 +75,8 @@ impl Verifier {
         verification
     }
 
-    /// The same for a client whose address is hidden, as behind source NAT. SPF and iprev are temperror, so DMARC passes by DKIM or
-    /// is temperror where SPF could have counted.
+    /// Like `begin`, for a client whose address is hidden, as behind source NAT. SPF and iprev are
+    /// temperror, so DMARC passes only by DKIM, and is temperror where SPF could have aligned.
     pub fn begin_without_address(&self, helo: &str, sender: Option<&Mailbox>) -> Verification {
         let of_sender = sender.map(|sender| SpfResult::for_sender(&String::from(sender)));
         Verification {
@@ -92,8 +92,9 @@ impl Verifier {
 }
 
 impl Verification {
-    /// Takes the header block as it was received, with or without the empty line, and starts to look up keys and policies.
-    /// Signatures expire by `now_unix_seconds`. No copy of the block is kept.
+    /// Processes the header block as received, with or without the blank line, and starts key and
+    /// policy lookups. Signature expiry is checked against `now_unix_seconds`. The block is not
+    /// retained.
     pub fn header(&mut self, block: &[u8], now_unix_seconds: u64) {
         let (resolver, limit) = (&self.verifier.resolver, self.verifier.deadline);
         let fields = header::fields(block);
@@ -112,12 +113,12 @@ impl Verification {
         self.signatures = DkimVerifier::begin(resolver, limit, &fields, domains, now_unix_seconds);
     }
 
-    /// Takes the next piece of what follows the empty line, without dot stuffing.
+    /// Processes the next chunk of the body, without dot-stuffing.
     pub fn body(&mut self, piece: &[u8]) {
         self.signatures.body(piece);
     }
 
-    /// The content has ended. This takes no longer than the deadline.
+    /// Completes the verification after the last chunk. Takes no longer than the deadline.
     pub async fn finish(self) -> Results {
         // Created first, so that its deadline includes the wait for the other lookups.
         let mut checker = AlignmentChecker::within(&self.verifier.resolver, self.verifier.deadline);
@@ -153,7 +154,8 @@ impl Verification {
             results.dmarc.push(judged);
         }
         results.dmarc.sort_by_key(|dmarc| Reverse(dmarc.severity()));
-        // A forger can name a domain of his own beside the forged one, and many filters only search for `dmarc=pass`.
+        // A forger can list their own domain next to the forged one, and many filters only search
+        // for `dmarc=pass`.
         if results.dmarc().outcome != Outcome::Pass {
             results.dmarc.retain(|dmarc| dmarc.outcome != Outcome::Pass);
         }

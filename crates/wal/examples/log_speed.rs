@@ -1,6 +1,5 @@
-//! The log's writer beside raw `pwrite` and `fdatasync` of the same bytes into zero-filled files, in the same run.
-//!
-//! `cargo run --release -p wal --example log_speed -- DIRECTORY [SECONDS]`
+//! Benchmarks the log writer against raw `pwrite` and `fdatasync` of the same bytes into
+//! zero-filled files. \n`cargo run --release -p wal --example log_speed -- DIRECTORY [SECONDS]`
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -11,10 +10,10 @@ use bytes::Bytes;
 use queue::ClusterId;
 use wal::{Entry, EntryKind, Log, LogConfig, WriteTask};
 
-/// Size of an entry's data, bytes: the 10 KiB message of all figures.
+/// Entry data size in bytes: the standard 10 KiB benchmark message.
 const ENTRY: usize = 10 << 10;
 const SEGMENT: u64 = 64 << 20;
-/// Segments that the raw writer goes round in, and that the log keeps.
+/// Number of segments that the raw writer cycles through and the log keeps.
 const RING: u64 = 6;
 
 fn raw(dir: &Path, batch: usize, run: Duration) -> std::io::Result<f64> {
@@ -71,7 +70,7 @@ fn log(dir: &Path, batch: usize, run: Duration) -> Result<f64, Box<dyn std::erro
             urgent: false,
         }])?;
         written += (batch * (ENTRY + 300)) as u64;
-        // Mail that is gone within seconds: all but the newest segments die.
+        // Simulate mail that is delivered within seconds: release all but the newest segments.
         writer.set_group_state(1, (next - 1, 1));
         let sealed = segments.list().len() as u64;
         if sealed > RING {

@@ -1,4 +1,5 @@
-//! A batch in the making: records one after another in a buffer, then the record that makes them count.
+//! Builds a write batch: consecutive records in a buffer, followed by the end record that commits
+//! them.
 
 use std::collections::BTreeMap;
 
@@ -24,11 +25,11 @@ pub(super) struct Batch {
     pub last: BTreeMap<u32, u64>,
     /// Truncations that become durable with the batch.
     pub truncated: BTreeMap<u32, (u64, u64)>,
-    /// What the groups were before the batch.
+    /// Each group's state before the batch.
     pub before: BTreeMap<u32, GroupState>,
 }
 
-/// What a group's STATE record says.
+/// The content of a group's STATE record.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct GroupState {
     pub hard_state: HardState,
@@ -37,7 +38,7 @@ pub(super) struct GroupState {
 }
 
 impl Batch {
-    /// Empties the batch for the given place.
+    /// Resets the batch to start at offset `start` of `segment`.
     pub fn begin(&mut self, segment: u64, start: u64, number: u64) {
         self.buffer.clear();
         self.segment = segment;
@@ -51,18 +52,19 @@ impl Batch {
         self.before.clear();
     }
 
-    /// The segment's header goes before the first record.
+    /// Prepends the segment header. Call before adding any record.
     pub fn lead(&mut self, header: &SegmentHeader) {
         self.buffer.extend_from_slice(&header.encode());
         self.add_segment_header = self.buffer.len();
     }
 
-    /// No record yet?
+    /// Whether the batch has no records.
     pub fn is_empty(&self) -> bool {
         self.records == 0
     }
 
-    /// Bytes that the batch would have with a payload of `more` bytes and its end.
+    /// Returns the batch's size in bytes after adding a record with `more` payload bytes and the
+    /// end record.
     pub fn len_with(&self, more: usize) -> u64 {
         (self.buffer.len() + HEADER + more + END_RECORD) as u64
     }
@@ -95,7 +97,7 @@ impl Batch {
         }
     }
 
-    /// Adds the data of a committed entry again.
+    /// Adds a relocated copy of a committed entry's data.
     pub fn relocated(&mut self, group: u32, index: u64, data: &[u8]) -> Location {
         let offset = self.start + self.buffer.len() as u64;
         let header = RecordHeader {
@@ -111,7 +113,8 @@ impl Batch {
         }
     }
 
-    /// The same for the collector: the digest of the data stands where an entry has its context.
+    /// Adds a body copied by the garbage collector. Its digest takes the place of an entry's
+    /// context.
     pub fn add_collected_body(&mut self, body: &RelocatedEntry) -> Location {
         let offset = self.start + self.buffer.len() as u64;
         let (context_len, data_len) = (body.digest.0.len() as u32, body.data.len() as u32);
@@ -141,7 +144,7 @@ impl Batch {
         self.push(header, &payload);
     }
 
-    /// Adds all that must be known of a group besides its entries.
+    /// Adds a STATE record with all of a group's state except its entries.
     pub fn state(&mut self, group: u32, state: &GroupState) {
         let hard = state.hard_state;
         let payload =
@@ -156,13 +159,13 @@ impl Batch {
         self.truncated.insert(group, state.truncated);
     }
 
-    /// Adds a mark that carries nothing.
+    /// Adds a durability mark, which has no payload.
     pub fn mark(&mut self) {
         let header = self.header(RecordType::DurableMark, 0);
         self.push(header, &[]);
     }
 
-    /// Closes the batch: the bytes for the disk, a multiple of a block, and the offset they belong to.
+    /// Appends the end record. Returns the block-aligned bytes and their file offset.
     pub fn finish(&mut self, durable: Position) -> (&[u8], u64) {
         let end = BatchEnd {
             batch: self.number,

@@ -1,8 +1,9 @@
-//! Segments of the collector: copies of what lives on of segments that are given back.
+//! The garbage collector's segments, which hold copies of live bodies from segments being released.
 //!
-//! They stand beside the Raft log and are no part of it: recovery does not replay them, nothing in them is acknowledged
-//! to anybody, and what the durable state does not refer to is garbage. So a torn end needs no care: a copy counts once
-//! the state says so, and the state is told only after the copy's fdatasync.
+//! They are not part of the Raft log. Recovery does not replay them, nothing in them is
+//! acknowledged, and anything the durable state does not reference is garbage. A torn tail is
+//! therefore harmless: a copy counts only once the state references it, which happens after its
+//! `fdatasync`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,14 +19,15 @@ use super::segments::{Segment, SegmentTable};
 use super::spare::is_no_space;
 use super::{Disk, DiskFile, Location, LogConfig, RelocatedEntry, Segments};
 
-/// Numbers of collected segments begin here, so that they never stand between those of the Raft log, whose order is
-/// their age. Below 2^32, because a record says the lower half of its segment's number.
+/// First ID of collected segments, kept apart from Raft log segment IDs, which are ordered by age.
+/// Below 2^32 because a record stores the low 32 bits of its segment ID.
 const FIRST_COLLECTED_ID: u64 = 1 << 31;
 
-/// Pins of copies are numbered from here, beyond those of snapshots and repairs.
+/// First pin ID for copies, above those used for snapshots and repairs.
 const FIRST_PIN: u64 = 3 << 61;
 
-/// Writes the collector's segments, one open for each generation. One thread owns it.
+/// Writes the garbage collector's segments, with one open segment per generation. Owned by one
+/// thread.
 #[derive(Debug)]
 pub struct CollectedWriter {
     segments: Segments,
@@ -36,7 +38,7 @@ pub struct CollectedWriter {
     next_pin: u64,
 }
 
-/// The segment of a generation that is written into.
+/// The segment currently being written for a generation.
 #[derive(Debug)]
 struct OpenSegment {
     id: u64,
@@ -45,13 +47,13 @@ struct OpenSegment {
     tail: u64,
 }
 
-/// Copies that are durable. Their segments are pinned, because nothing seems to live there, until the durable state
-/// refers to them.
+/// Durable copies of bodies. Their segments would look empty, so they are pinned until the durable
+/// state references them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Copies {
-    /// Where each lies, in the order given; shorter when there was no room for the rest.
+    /// Location of each copy, in input order. Shorter than the input if space ran out.
     pub locations: Vec<Location>,
-    /// Who pins their segments: for [`Segments::unpin`].
+    /// The pin on their segments, to pass to [`Segments::unpin`].
     pub pin: u64,
 }
 
@@ -67,10 +69,10 @@ impl CollectedWriter {
         }
     }
 
-    /// Makes copies durable in segments of `generation` (from 1), as many as there is room for.
+    /// Durably writes as many bodies as fit into segments of `generation`, which starts at 1.
     ///
     /// # Errors
-    /// The disk failed: the replica node stops for good.
+    /// Fails on a disk error, after which the replica node must stop permanently.
     pub fn write(&mut self, generation: u32, bodies: &[RelocatedEntry]) -> io::Result<Copies> {
         let pin = self.next_pin;
         self.next_pin += 1;
@@ -94,7 +96,7 @@ impl CollectedWriter {
         Ok(copies)
     }
 
-    /// Octets that still go into the open segment of a generation.
+    /// Returns the free bytes in a generation's open segment.
     pub fn room(&self, generation: u32) -> u64 {
         let capacity = self.segments.0.capacity;
         self.open
@@ -108,7 +110,8 @@ impl CollectedWriter {
         open.is_some_and(|open| open.tail + needed <= self.segments.0.capacity)
     }
 
-    /// Begins a batch where `payload` has room. False: there is none.
+    /// Starts a batch in a segment with room for `payload` bytes. Returns `false` if there is no
+    /// space.
     fn begin(&mut self, generation: u32, payload: usize) -> io::Result<bool> {
         self.begin_batch(generation);
         if self.fits(generation, payload) {
@@ -165,7 +168,7 @@ impl CollectedWriter {
                 Err(error)
             };
         }
-        // Before the first byte: the state will refer to the file by its new name.
+        // Sync the rename before writing, since the state will refer to the file by its new name.
         shared.disk.sync_dir(&shared.dir)?;
         let segment = Segment {
             file: Some(spare.file.clone()),
@@ -181,7 +184,8 @@ impl CollectedWriter {
         }))
     }
 
-    /// One `pwrite`, one `fdatasync`. What finds no room is not in `copies`.
+    /// Writes the batch with one `pwrite` and one `fdatasync`. If the disk is full, its bodies are
+    /// not added to `copies`.
     fn flush(
         &mut self,
         generation: u32,
@@ -197,7 +201,7 @@ impl CollectedWriter {
         };
         let (bytes, start) = self.batch.finish((0, 0));
         if let Err(error) = open.file.write_at(bytes, start) {
-            // Nothing refers to it, and the next batch goes to the same place.
+            // Nothing references the partial write, and the next batch overwrites it.
             buffered.clear();
             return if is_no_space(&error) {
                 Ok(())
@@ -205,7 +209,8 @@ impl CollectedWriter {
                 Err(error)
             };
         }
-        // Before the sync: whoever looks for what may be released must never see the copies without their pin.
+        // Pin before the sync, so that a scan for releasable segments never sees the copies
+        // unpinned.
         self.segments.pin(copies.pin, [open.id]);
         open.file.sync_data()?;
         open.tail = start + bytes.len() as u64;
@@ -219,8 +224,9 @@ impl CollectedWriter {
     }
 }
 
-/// The collected segments that a log's directory holds. They are not read: each reference to them is verified when it is
-/// used, and what nothing refers to is given back as soon as the state says so. None of them is written into again.
+/// Registers the collected segments in a log directory. Only their headers are read: each reference
+/// is verified on use, and unreferenced segments are released once the state allows. They are never
+/// written again.
 pub(super) fn discover_segments(
     disk: &dyn Disk,
     dir: &Path,
@@ -232,11 +238,11 @@ pub(super) fn discover_segments(
             continue;
         };
         let file = disk.open(&dir.join(&name))?;
-        // As for the log's own segments: only what the device holds is believed.
+        // As with log segments, trust only what is on the device, not the page cache.
         file.sync_data()?;
         file.drop_cache()?;
         let mut block = vec![0; BLOCK as usize];
-        // One that the device does not give back says nothing; what is referred to in it is looked at when it is used.
+        // Tolerate an unreadable header. References into the segment are verified on use.
         let read = match file.read_at(&mut block, 0) {
             Err(error) if is_unreadable(&error) => 0,
             read => read?,

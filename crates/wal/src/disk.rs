@@ -1,4 +1,5 @@
-//! The disk as the log sees it, so that the same code runs on a real one and on one that crashes on purpose.
+//! The log's disk abstraction, so that the same code runs on a real disk and on a crash-simulating
+//! one.
 
 use std::fmt::Debug;
 use std::fs;
@@ -29,11 +30,11 @@ pub trait Disk: Debug + Send + Sync {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
     /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens an existing file for reading: a file system that met an error may have become read-only.
+    /// Opens an existing file read-only. A file system may become read-only after an error.
     fn open_to_read(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         self.open(path)
     }
-    /// Renames, replacing what has the new name.
+    /// Renames a file, replacing any existing file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file.
     fn unlink(&self, path: &Path) -> io::Result<()>;
@@ -107,10 +108,10 @@ pub(super) fn write_zeros(file: &dyn DiskFile, from: u64, to: u64) -> io::Result
     Ok(())
 }
 
-/// Bytes written at once when a file is filled with zeros: short enough not to hold up a flush for long.
+/// Bytes per write when zero-filling a file. Small enough not to delay a flush for long.
 const ZERO_PIECE: usize = 1 << 20;
 
-/// What files are filled with. Not allocated for each piece: the kernel would clear the memory each time anew.
+/// Static zero buffer. Allocating one per write would make the kernel clear the memory each time.
 static ZEROS: [u8; ZERO_PIECE] = [0; ZERO_PIECE];
 
 impl Disk for RealDisk {

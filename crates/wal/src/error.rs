@@ -1,26 +1,26 @@
-//! Why the log could not be opened, written or read, in words for whoever must act on it.
+//! Errors from opening, writing and reading the log.
 
 use std::io;
 use std::path::PathBuf;
 
 use super::CompletedWrite;
 
-/// The log was not opened. Nothing was changed on disk.
+/// The log could not be opened. Nothing was changed on disk.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The disk refused an operation.
+    /// An I/O operation failed.
     #[error("log {}: cannot {action} {name}: {source}", dir.display())]
     Io {
         /// The log's directory.
         dir: PathBuf,
-        /// What was tried.
+        /// The failed operation.
         action: &'static str,
-        /// On which file.
+        /// The file concerned.
         name: String,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Bytes that were acknowledged as durable are not what was written.
+    /// Data that was acknowledged as durable is corrupt.
     #[error(
         "log {}: {name} is damaged at offset {offset}: {what}. These bytes had been acknowledged, so this node must not \
          go on with what is left. Nothing was changed. Keep the directory for inspection, remove this node from the \
@@ -52,7 +52,7 @@ pub enum OpenError {
         /// Cluster and incarnation of this node.
         expected: String,
     },
-    /// The segments are of a version that this program does not know.
+    /// The segments have an unsupported format version.
     #[error("log {}: {name} has format version {version}, this program reads up to {known}; start a newer program", dir.display())]
     Version {
         /// The log's directory.
@@ -67,8 +67,8 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Octets that this node answers for are gone: they are not what was written, or the device does not give them back (EIO).
-    /// Anything else may pass, or be set right, and the node starts with what it has.
+    /// Whether acknowledged data is lost, because it is corrupt or the device returns EIO. Other
+    /// errors are transient or fixable, after which the node can start with its data.
     pub fn is_damage(&self) -> bool {
         match self {
             OpenError::Corrupt { .. } => true,
@@ -78,23 +78,25 @@ impl OpenError {
     }
 }
 
-/// The device itself refused to give octets back.
+/// Whether the error is a device read failure (EIO).
 pub(super) fn is_unreadable(error: &io::Error) -> bool {
     error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
 }
 
-/// Tasks were not written.
+/// An error while writing tasks to the log.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// No room for some tasks. What is in `written` is durable; the others can be given again, in order, when space returned.
+    /// Some tasks did not fit. Those in `written` are durable. Resubmit the others, in order, once
+    /// space is available.
     #[error("the log has no room for {} of the tasks; it takes them when space returns", unwritten.len())]
     NoSpace {
         /// Tasks that are durable.
         written: Vec<CompletedWrite>,
-        /// Positions, in the slice given to `write`, of the tasks that are not.
+        /// Indices of the unwritten tasks in the slice passed to `write`.
         unwritten: Vec<usize>,
     },
-    /// The disk failed. What is on it is unknown, so the replica node stops for good: no retry, no further message.
+    /// The disk failed and its content is unknown. The replica node must stop permanently, without
+    /// retrying or sending further messages.
     #[error("the log's disk failed, this replica stops: {0}")]
     Fatal(#[source] io::Error),
 }
@@ -108,7 +110,7 @@ pub enum ReadError {
         /// The segment of the location.
         segment: u64,
     },
-    /// The record is not what was written.
+    /// The record is corrupt.
     #[error("segment {segment}, offset {offset}: {what}; the entry must come from another replica")]
     Corrupt {
         /// The segment.
@@ -118,14 +120,14 @@ pub enum ReadError {
         /// What is wrong.
         what: &'static str,
     },
-    /// The disk refused to read.
+    /// The read failed with an I/O error.
     #[error("segment {segment}, offset {offset}: {source}")]
     Io {
         /// The segment.
         segment: u64,
         /// Offset of the record.
         offset: u32,
-        /// What the system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }

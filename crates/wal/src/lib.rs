@@ -1,15 +1,19 @@
-//! The segmented log of a node: all Raft groups share one stream of batches, one `pwrite` and one `fdatasync` a batch.
+//! A node's segmented write-ahead log. All Raft groups share one stream of batches, each written
+//! with one `pwrite` and one `fdatasync`.
 //!
-//! Bodies live here and nowhere else. A batch counts only with its closing record; a segment whose entries are all
-//! applied, truncated and without a living body is recycled whole. In the order of reading:
+//! Message bodies are stored only here. A batch is valid only with its end record. A segment is
+//! recycled whole once all its entries are applied and truncated and it holds no live body.
+//! Suggested reading order:
 //!
-//! * `types`, `error`: the words; `record`: the format on disk
-//! * `batch`, `place`, `writer`: tasks become batches; `spare`, `segments`: where they go, and how much room is left
-//! * `scan`, `replay`, `recover`, `open`: what a start finds; `reader`: entries back
-//! * bodies that a snapshot brought are records of their own in the same stream; `gc_writer`: segments that the collector
-//!   fills with what lives on; `walk`: what lies in a segment, damaged or not
-//! * `survey`: what can be read of a log that does not open
-//! * `disk`, `sim`: the disk, and one that crashes on purpose
+//! * `types`, `error`: the public types; `record`: the on-disk format
+//! * `batch`, `place`, `writer`: turning tasks into batches; `spare`, `segments`: segment files and
+//!   free space
+//! * `scan`, `replay`, `recover`, `open`: recovery at startup; `reader`: reading entries
+//! * `gc_writer`: segments that the garbage collector fills with live bodies (bodies from a
+//!   snapshot are separate records in the main stream); `walk`: iterating over a possibly damaged
+//!   segment
+//! * `survey`: salvaging a log that does not open
+//! * `disk`, `sim`: the real disk and a crash-simulating one
 
 mod batch;
 mod collected;

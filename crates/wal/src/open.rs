@@ -1,4 +1,5 @@
-//! Opening a log: recover, then drop what was never acknowledged, then be ready to write without any allocation.
+//! Opens a log: recovers it, discards unacknowledged data, and prepares to write without
+//! allocating.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,14 +23,14 @@ use super::{
 /// Offsets in a segment are 32 bits wide.
 const LARGEST_SEGMENT: u64 = 2 << 30;
 
-/// Opening a log.
+/// Entry point for opening a log.
 #[derive(Debug)]
 pub struct Log;
 
 impl Log {
-    /// Opens the log in `dir` (usually `<data directory>/log`) and recovers what it holds; an empty directory is an
-    /// empty log. A member whose log is empty lost its disk: the caller refuses to go on with it (see
-    /// [`LogWriter::begin`]).
+    /// Opens and recovers the log in `dir`, usually `<data directory>/log`. An empty directory is
+    /// an empty log. A cluster member with an empty log has lost its disk, and the caller must
+    /// refuse to continue (see [`LogWriter::begin`]).
     pub fn open(
         dir: &Path,
         config: LogConfig,
@@ -37,7 +38,7 @@ impl Log {
         Self::open_on(Arc::new(RealDisk), dir, config)
     }
 
-    /// The same on any disk.
+    /// Like `open`, on the given disk.
     pub fn open_on(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -89,7 +90,8 @@ fn finish_replays(
     for (group, replay) in std::mem::take(&mut found.replays) {
         let replicas = recovery.config.replicas.as_ref();
         if replicas.is_some_and(|replicas| !replicas.contains(&group)) {
-            // Some of its segments may be recycled, so it need not fit together any more.
+            // Some of this removed group's segments may be recycled, so its log need not be
+            // consistent.
             found.removed_replicas.push(group);
             continue;
         }
@@ -102,7 +104,8 @@ fn finish_replays(
     Ok(groups)
 }
 
-/// What a crash left of a batch that nobody was told of must not be taken for one later.
+/// Erases the remains of an unacknowledged batch after a crash, so that they are never mistaken for
+/// a valid one.
 fn drop_unacknowledged(
     disk: &dyn Disk,
     dir: &Path,
@@ -230,7 +233,7 @@ fn build(
             .name("log-spares".into())
             .spawn(move || spare::prepare(weak, woken));
         if let Err(error) = spawned {
-            // The writer makes its spares itself, more slowly.
+            // The writer then prepares spare segments itself, more slowly.
             tracing::warn!(%error, "cannot start a thread to prepare log segments");
         }
     }

@@ -1,4 +1,4 @@
-//! Where the next record goes: the active segment, the head of a new one, or nowhere.
+//! Record placement: in the active segment, or at the start of a new one if space allows.
 
 use std::io;
 use std::sync::Arc;
@@ -13,29 +13,32 @@ use super::segments::Segment;
 use super::spare::is_no_space;
 use super::{DiskFile, LogWriter, WriteTask};
 
-/// The segment that is written into.
+/// The segment currently being written.
 #[derive(Debug)]
 pub(super) struct ActiveSegment {
     pub id: u64,
     pub file: Arc<dyn DiskFile>,
     /// Offset of the next batch.
     pub tail: u64,
-    /// Taken from the two reserved ones: only urgent tasks go in.
+    /// Whether the segment came from the reserved spares, in which case only urgent tasks may use
+    /// it.
     pub reserved: bool,
     /// Its header and STATE records are yet to be written.
     pub fresh: bool,
 }
 
-/// Who asks for room.
+/// Priority of a write, which determines the reserved space it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WritePriority {
-    /// New mail: neither the reserved segments nor the end of a segment.
+    /// New mail. May use neither the reserved segments nor the space held back at the end of a
+    /// segment.
     Normal,
-    /// What frees space: the reserved segments as well.
+    /// Writes that free space. May use the reserved segments.
     Urgent,
-    /// STATE records that released segments wait for: also the end of a segment, so that a full disk can recover.
+    /// STATE records that released segments are waiting for. May also use the end of a segment, so
+    /// that a full disk can recover.
     State,
-    /// Copies of what lives on: the last reserved segment.
+    /// The garbage collector's copies of live data. May use the last reserved segment.
     Collection,
 }
 
@@ -49,7 +52,7 @@ impl WritePriority {
     }
 }
 
-/// Why a record found no place.
+/// Reason a record could not be written.
 pub(super) enum PlacementError {
     NoSpace,
     Fatal(io::Error),
@@ -62,7 +65,8 @@ impl From<io::Error> for PlacementError {
 }
 
 impl LogWriter {
-    /// Is there room in the active segment for one more record and the end of its batch, and may it go there?
+    /// Returns whether a record of this size and priority, plus the batch end record, fits in the
+    /// active segment.
     pub(super) fn fits(&mut self, payload: usize, rank: WritePriority) -> bool {
         let states = self.groups.len() * (HEADER + STATE_PAYLOAD) + END_RECORD;
         let kept = if rank == WritePriority::State {
@@ -81,7 +85,7 @@ impl LogWriter {
         (rank != WritePriority::Normal || !active.reserved) && active.tail + needed <= capacity
     }
 
-    /// Begins a new segment when the active one has no room. Only called with an empty batch in that case.
+    /// Starts a new segment if the active one is full. The batch must be empty in that case.
     pub(super) fn make_room(
         &mut self,
         payload: usize,
@@ -91,7 +95,8 @@ impl LogWriter {
             return Ok(());
         }
         if self.active.as_ref().is_some_and(|active| active.fresh) {
-            // A fresh one is too small only for a record beyond `max_entry_bytes`, or is reserved.
+            // A fresh segment only fails to fit if it is reserved or the record exceeds
+            // `max_entry_bytes`.
             return Err(PlacementError::NoSpace);
         }
         let Some((spare, reserved)) = self.segments.0.take_spare(rank)? else {
@@ -108,7 +113,8 @@ impl LogWriter {
                 PlacementError::Fatal(error)
             });
         }
-        // Before the first byte: a crash must not bring back the file under its old name with new content.
+        // Sync the rename before writing, or a crash could restore the old file name with new
+        // content.
         if !planted(Mutation::NoDirSync) {
             shared.disk.sync_dir(&shared.dir)?;
         }
@@ -133,7 +139,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// An empty batch at the tail; at the head of a segment its header and the STATE of all groups.
+    /// Starts an empty batch at the tail. A segment's first batch also gets the segment header and
+    /// a STATE record for every group.
     pub(super) fn begin_batch(&mut self) {
         let Some(active) = &self.active else {
             self.batch.begin(0, 0, self.next_batch);
@@ -160,7 +167,8 @@ impl LogWriter {
         }
     }
 
-    /// STATE records: of all groups at the head of a segment, else of those whose truncation a release waits for.
+    /// Adds STATE records: for every group at the start of a segment, otherwise only for groups
+    /// whose truncation is not yet durable.
     fn add_due_states(&mut self, wanted: bool) {
         if !wanted {
             return;
@@ -202,14 +210,14 @@ impl LogWriter {
 }
 
 impl GroupState {
-    /// Takes over a snapshot: nothing of the group's log is left, whatever it held.
+    /// Resets the group to a snapshot, discarding its whole log.
     pub fn reset(&mut self, snapshot: (u64, u64)) {
         self.truncated = snapshot;
         self.last = snapshot.0;
         self.hard_state.commit = self.hard_state.commit.max(snapshot.0);
     }
 
-    /// Takes over a truncation; one beyond the end empties the group's log.
+    /// Applies a truncation. Truncating past the last entry empties the group's log.
     pub fn apply_truncation(&mut self, truncated: (u64, u64)) {
         self.truncated = self.truncated.max(truncated);
         self.last = self.last.max(truncated.0);
@@ -217,8 +225,8 @@ impl GroupState {
     }
 }
 
-/// Room that the head of a segment needs besides one largest entry, bytes: header, STATE of 256 shards and the control
-/// group, hard states and the end.
+/// Bytes a segment needs in addition to one maximum-size entry: the header, STATE records for 256
+/// shards and the control group, hard states and the batch end.
 pub(super) const SEGMENT_OVERHEAD: u64 = 2 * BLOCK
     + 257 * (HEADER + STATE_PAYLOAD) as u64
     + 4 * (HEADER + HARD_STATE_PAYLOAD) as u64

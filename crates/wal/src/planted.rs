@@ -1,14 +1,14 @@
-//! Bugs of the log that the simulator must find. They exist only behind the feature `planted-bugs`; without it, asking
-//! for one is a constant `false`.
+//! Deliberate log bugs that the simulator must detect. Without the `planted-bugs` feature, every
+//! check for one is a constant `false`.
 
-/// A bug of the log.
+/// A bug that can be injected into the log.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Mutation {
-    /// A write is reported without its fdatasync.
+    /// A write is acknowledged without fdatasync.
     NoSync,
     /// The directory entry of a new segment is not synced.
     NoDirSync,
-    /// A last batch whose payloads are torn counts.
+    /// Recovery accepts a final batch with torn payloads.
     TornTaken,
 }
 
@@ -22,7 +22,8 @@ mod cell {
         static PLANTED: Cell<Option<Mutation>> = const { Cell::new(None) };
     }
 
-    /// Plants a bug in the logs that this thread writes and opens from now on, or none.
+    /// Injects a bug into all logs this thread writes or opens from now on. `None` disables
+    /// injection.
     pub fn plant(mutation: Option<Mutation>) {
         PLANTED.set(mutation);
     }

@@ -1,4 +1,5 @@
-//! Entries back from disk, verified: group, index and segment in the record's header, then the checksums.
+//! Reads log entries from disk, verifying the group, index and segment in the record header and
+//! then the checksums.
 
 use bytes::Bytes;
 use queue::control::group_of;
@@ -13,8 +14,8 @@ pub struct LogReader {
 }
 
 impl LogReader {
-    /// Reads a whole entry, or of one that was written again its data (then context is empty).
-    /// [`ReadError::Recycled`] means that the location is old.
+    /// Reads an entry. A relocated entry has only its data and an empty context.
+    /// [`ReadError::Recycled`] means the location is stale.
     pub fn read_entry(
         &self,
         location: Location,
@@ -40,7 +41,7 @@ impl LogReader {
         })
     }
 
-    /// The record of an entry or of a copy, verified: its header, context and data.
+    /// Reads and verifies an entry or relocated-body record. Returns its header, context and data.
     pub(super) fn read_record(
         &self,
         location: Location,
@@ -66,7 +67,7 @@ impl LogReader {
         let Some(header) = RecordHeader::decode(&bytes) else {
             return Err(self.corruption_error(location, "the record's header fails its checksum"));
         };
-        // Whoever asks by the group's number means the replica that he has the location from.
+        // A caller that passes a plain group number means the replica it got the location from.
         let right = matches!(header.kind, RecordType::Entry | RecordType::RelocatedBody)
             && header.segment == location.segment as u32
             && (group_of(header.group), header.index) == (group_of(group), index)
@@ -85,8 +86,8 @@ impl LogReader {
         Ok((header, context, payload))
     }
 
-    /// Reads `len` bytes of the entry's data from `offset`, both in bytes. The whole entry is read and verified: its
-    /// checksum covers all of it.
+    /// Reads `len` bytes of the entry's data from `offset`, both in bytes. The whole entry is read
+    /// and verified: its checksum covers all of it.
     pub fn read_data(
         &self,
         location: Location,
@@ -107,7 +108,7 @@ impl LogReader {
         }
     }
 
-    /// The segments.
+    /// Returns a handle to the log's segments.
     pub fn segments(&self) -> Segments {
         self.segments.clone()
     }
@@ -116,7 +117,7 @@ impl LogReader {
         let Location {
             segment, offset, ..
         } = location;
-        // Whoever reads while a segment is recycled sees the next segment's bytes.
+        // A read that races with recycling sees bytes of the segment that reuses the file.
         match self.segments.0.has_segment(segment) {
             true => ReadError::Corrupt {
                 segment,

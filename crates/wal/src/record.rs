@@ -1,10 +1,11 @@
-//! Records and segment headers as bytes: the format on disk. Little endian; additive changes only, with a new version.
+//! On-disk format of records and segment headers. Little endian. Changes must be additive and bump
+//! the version.
 
 use queue::ClusterId;
 
 use super::EntryKind;
 
-/// Batches begin at multiples of this, bytes: what a disk writes as one.
+/// Batch alignment in bytes: the disk's unit of writing.
 pub(super) const BLOCK: u64 = 4096;
 /// Length of a record's header, bytes.
 pub(super) const HEADER: usize = 48;
@@ -14,31 +15,33 @@ pub(super) const END_PAYLOAD: usize = 40;
 pub(super) const STATE_PAYLOAD: usize = 32;
 /// Length of the payload of a HARDSTATE record, bytes.
 pub(super) const HARD_STATE_PAYLOAD: usize = 24;
-/// What closes a batch, bytes.
+/// Length of the record that ends a batch, in bytes.
 pub(super) const END_RECORD: usize = HEADER + END_PAYLOAD;
 /// Version of records and segment headers that this program writes.
 pub(super) const VERSION: u16 = 1;
 
 /// First bytes of every segment file.
 const MAGIC: [u8; 8] = *b"postroad";
-/// Where the segment header's checksum stands. Between the fields and here is room for a wrapped key and its id.
+/// Offset of the segment header's checksum. The gap before it is reserved for a wrapped key and its
+/// ID.
 const SEGMENT_CRC_OFFSET: usize = BLOCK as usize - 4;
 
-/// What a record is; the numbers are those on disk. 4 and 5 are kept for suffix truncation and
-/// snapshots; a snapshot that replaced a group's log shows as a STATE whose truncation is also its last entry.
+/// Record type, with its on-disk value. 4 and 5 are reserved for suffix truncation and snapshots. A
+/// snapshot that replaced a group's log is stored as a STATE record whose truncation point is also
+/// its last entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecordType {
     /// A Raft entry: context, then data.
     Entry = 1,
     /// Term, vote and commit of a group.
     HardState = 2,
-    /// All that must be known of a group besides its entries; `index` and `term` are the truncation.
+    /// A group's state apart from its entries. `index` and `term` hold the truncation point.
     State = 3,
-    /// The data of a committed entry, written again: by a snapshot that brought it, or copied by the collector, which
-    /// puts the digest of the data (16 bytes) where an entry has its context. Replay passes it by; only the metadata
-    /// refer to it, and while none do it is garbage.
+    /// A copy of a committed entry's data, received in a snapshot or made by the garbage collector.
+    /// The collector stores the data's 16-byte digest in place of the context. Replay ignores this
+    /// record; it is garbage unless the metadata store refers to it.
     RelocatedBody = 6,
-    /// Nothing but the closing record's `durable_upto` matters.
+    /// Empty record, written only so that the batch end can record `durable_upto`.
     DurableMark = 7,
     /// Closes a batch.
     BatchEnd = 9,
@@ -57,7 +60,7 @@ impl RecordType {
         })
     }
 
-    /// Says that a record's payload fails its checksum.
+    /// Returns the error message for a payload checksum mismatch in this record type.
     pub fn checksum_error(self) -> &'static str {
         match self {
             Self::Entry => "the payload of an entry fails its checksum",
@@ -81,7 +84,8 @@ impl EntryKind {
     }
 }
 
-/// A record's header. `segment` and `batch` make stale bytes of a recycled segment or of a torn batch invalid.
+/// A record's header. `segment` and `batch` make stale bytes of a recycled segment or of a torn
+/// batch invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordHeader {
     pub len: u32,
@@ -97,7 +101,7 @@ pub(super) struct RecordHeader {
 }
 
 impl RecordHeader {
-    /// The 48 bytes, the last four being their checksum.
+    /// Encodes the header as 48 bytes, the last four being the checksum.
     pub fn encode(&self) -> [u8; HEADER] {
         let mut out = [0; HEADER];
         out[0..4].copy_from_slice(&self.len.to_le_bytes());
@@ -116,7 +120,7 @@ impl RecordHeader {
         out
     }
 
-    /// None when the bytes are not a header that this version wrote.
+    /// Decodes a header. Returns `None` if it is invalid or has another version.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         if bytes.len() < HEADER || crc32c::crc32c(&bytes[..44]) != u32_at(bytes, 44) {
             return None;
@@ -137,13 +141,13 @@ impl RecordHeader {
             .then_some(header)
     }
 
-    /// What kind of entry it is.
+    /// Returns the entry kind stored in the flags.
     pub fn entry_kind(&self) -> Option<EntryKind> {
         EntryKind::from_flags(self.flags)
     }
 }
 
-/// A position in the log: segment, then offset in it. Everything before it is meant.
+/// A log position as (segment, offset), used as an exclusive upper bound.
 pub(super) type Position = (u64, u64);
 
 /// The payload of a batch's last record.
@@ -179,7 +183,7 @@ impl BatchEnd {
     }
 }
 
-/// The payload of STATE (four numbers) and of HARDSTATE (the first three).
+/// Encodes the payload of a STATE record (four numbers) or a HARDSTATE record (the first three).
 pub(super) fn encode_numbers<const N: usize>(numbers: &[u64]) -> [u8; N] {
     let mut out = [0; N];
     for (chunk, number) in out.chunks_exact_mut(8).zip(numbers) {
@@ -188,21 +192,21 @@ pub(super) fn encode_numbers<const N: usize>(numbers: &[u64]) -> [u8; N] {
     out
 }
 
-/// What stands in the first block of a segment.
+/// Contents of a segment's first block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub segment: u64,
-    /// 0 = written by the Raft log, above by the collector.
+    /// 0 if written by the Raft log, higher if written by the garbage collector.
     pub generation: u32,
     pub created_ms: u64,
     pub cluster: ClusterId,
     pub incarnation: u128,
     pub capacity: u64,
-    /// End of the log when the segment was begun; all before it is durable.
+    /// End of the log when the segment was started. Everything before this position is durable.
     pub durable: Position,
 }
 
-/// The first block of a segment, read.
+/// Result of decoding a segment header.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum DecodedHeader {
     Valid(SegmentHeader),
@@ -253,7 +257,7 @@ impl SegmentHeader {
     }
 }
 
-/// `seg-<id>.g0`: a segment of the Raft log.
+/// Returns the file name of a Raft log segment, `seg-<id>.g0`.
 pub(super) fn segment_name(id: u64) -> String {
     collected_name(id, 0)
 }
@@ -263,7 +267,7 @@ pub(super) fn collected_name(id: u64, generation: u32) -> String {
     format!("seg-{id:016}.g{generation}")
 }
 
-/// Number and generation in a collected segment's name.
+/// Parses the ID and generation from the file name of a garbage collector segment.
 pub(super) fn collected_id(name: &str) -> Option<(u64, u32)> {
     let (digits, generation) = name.strip_prefix("seg-")?.split_once(".g")?;
     let generation = generation
@@ -273,7 +277,7 @@ pub(super) fn collected_id(name: &str) -> Option<(u64, u32)> {
     Some((digits.parse().ok()?, generation))
 }
 
-/// The number in a segment's name.
+/// Parses the ID from the file name of a Raft log segment.
 pub(super) fn segment_id(name: &str) -> Option<u64> {
     let digits = name.strip_prefix("seg-")?.strip_suffix(".g0")?;
     (digits.bytes().all(|b| b.is_ascii_digit()))

@@ -1,4 +1,4 @@
-//! Recovery: what the segments say, read in order; and the difference between a torn tail and damage.
+//! Crash recovery: replays the segments in order and distinguishes a torn tail from corruption.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,37 +18,37 @@ use super::{
     RecoveredEntry, RecoveredGroup,
 };
 
-/// What the directory holds, before anything in it is changed.
+/// Result of scanning the log directory, before anything is modified.
 #[derive(Debug, Default)]
 pub(super) struct RecoveryScan {
     pub replays: BTreeMap<u32, Replay>,
-    /// Segments that count.
+    /// Valid segments by ID.
     pub segments: BTreeMap<u64, RecoveredSegment>,
-    /// Begun, but nothing in them was ever acknowledged.
+    /// Segments that were started but hold no acknowledged write.
     pub unused: Vec<(u64, Arc<dyn DiskFile>)>,
-    /// Where the last segment goes on; the offset is 0 when not even its head counts.
+    /// Write position in the last segment. The offset is 0 if not even its first batch is valid.
     pub tail: Option<Position>,
-    /// Where the last batch ends: before it all is durable. Not the head of a segment that holds no batch: that would vouch for
-    /// whatever a crash left behind the end of the one before.
+    /// End of the last batch; everything before it is durable. Never the start of a segment without
+    /// batches, which would declare crash debris at the end of the previous segment durable.
     pub durable: Option<Position>,
-    /// The last segment was made with another size and is not continued.
+    /// Whether the last segment has a different capacity and so is not appended to.
     pub capacity_differs: bool,
     pub last_segment: u64,
     pub last_batch: u64,
-    /// Replicas that this node does not have any more.
+    /// Replicas that were removed from this node.
     pub removed_replicas: Vec<u32>,
     pub torn_bytes: u64,
     /// Entries whose payload is damaged in batches that were durable.
     pub damaged: Vec<DamagedEntry>,
 }
 
-/// A segment that counts.
+/// A valid segment found by recovery.
 #[derive(Debug)]
 pub(super) struct RecoveredSegment {
     pub file: Arc<dyn DiskFile>,
-    /// Highest index of each group in it.
+    /// Highest index of each group in the segment.
     pub last: BTreeMap<u32, u64>,
-    /// Where its last batch ends.
+    /// End offset of the last batch.
     pub end: u64,
 }
 
@@ -57,7 +57,7 @@ struct Candidate {
     id: u64,
     file: Arc<dyn DiskFile>,
     header: Option<SegmentHeader>,
-    /// Why there is no header.
+    /// Error message to use if `header` is `None`.
     header_error: &'static str,
 }
 
@@ -70,7 +70,7 @@ pub(super) struct Recovery<'a> {
 }
 
 impl Recovery<'_> {
-    /// Reads everything; changes nothing.
+    /// Scans all segments without modifying them.
     pub fn read(&self) -> Result<RecoveryScan, OpenError> {
         let candidates = self.candidates()?;
         let mut found = RecoveryScan {
@@ -91,8 +91,8 @@ impl Recovery<'_> {
                 .map(|next| next.durable)
                 .filter(|(id, _)| *id == candidate.id)
                 .map(|(_, end)| end);
-            // When the segment that named this one's end is recycled, only what is in this one can vouch for it: what is
-            // missing beyond shows as a gap in a group's log.
+            // If the segment that recorded this one's end was recycled, only this segment's own
+            // records can prove durability. Missing data then shows up as a gap in a group's log.
             let witnesses = match next {
                 Some(_) => &candidates[at..=at],
                 None => &candidates[at..],
@@ -116,7 +116,7 @@ impl Recovery<'_> {
         Ok(found)
     }
 
-    /// Opens all segments. What the page cache holds is made durable or dropped: only the device is believed.
+    /// Opens all segments, syncing and dropping cached pages so that reads come from the device.
     fn candidates(&self) -> Result<Vec<Candidate>, OpenError> {
         let names = self
             .disk
@@ -188,8 +188,9 @@ impl Recovery<'_> {
         }
     }
 
-    /// Replays the batches of a segment up to `end`, or to the first that does not count; returns where that is, and why
-    /// it does not. `witnesses` are the segments, from this one on, that may vouch for what stands in it.
+    /// Replays a segment's batches up to `end` or the first invalid batch. Returns the offset
+    /// reached and the defect, if any. `witnesses` are the segments, starting with this one, that
+    /// can prove its contents were durable.
     fn read_segment(
         &self,
         candidate: &Candidate,
@@ -208,8 +209,8 @@ impl Recovery<'_> {
                 .map_err(self.io("read", &name))?
             {
                 Scan::Batch(batch) => {
-                    // A payload that did not reach the disk before the power failed looks like one that rotted there. Only
-                    // what was written later tells.
+                    // A payload lost to a power failure looks the same as bit rot. Only later
+                    // writes can tell them apart.
                     if let Some(torn) = batch.damaged_at()
                         && end.is_none()
                         && !planted(Mutation::TornTaken)
@@ -243,8 +244,8 @@ impl Recovery<'_> {
         Ok((at, flaw))
     }
 
-    /// The first invalid record stands at `offset` of the first candidate. When anything written later says that it was
-    /// durable, it is damage and never a torn tail.
+    /// Fails if a later write proves that the invalid record at `offset` of the first candidate was
+    /// durable. That is corruption, not a torn tail.
     fn fail_if_durable(
         &self,
         candidates: &[Candidate],
@@ -262,8 +263,8 @@ impl Recovery<'_> {
         Err(self.corrupt(first, offset, what))
     }
 
-    /// Who says, behind `offset` of the first candidate, that what stands there was durable: the segment of the witness,
-    /// and how far it vouches.
+    /// Searches for a later write proving that `offset` of the first candidate was durable. Returns
+    /// that write's segment and the durable position it records.
     fn durable_claim(
         &self,
         candidates: &[Candidate],
@@ -292,7 +293,8 @@ impl Recovery<'_> {
         Ok(None)
     }
 
-    /// Takes a batch that counts. Damaged payloads that will be applied again are more than can be mended.
+    /// Replays a valid batch and records its corrupt payloads. Those that must be applied again
+    /// cannot be repaired.
     fn replay_batch(
         &self,
         segment: u64,
@@ -337,7 +339,8 @@ impl Recovery<'_> {
                         .or_default()
                         .state(hard_state(&record.payload), truncated, last);
                 }
-                // Shorter than any version wrote them, under a valid checksum: not ours.
+                // The checksum is valid but the payload is shorter than any version writes, so
+                // Postroad did not write it.
                 RecordType::HardState | RecordType::State => {
                     return Err(self.corrupt(
                         segment,
@@ -351,8 +354,8 @@ impl Recovery<'_> {
         Ok(())
     }
 
-    /// Sorts the damage: what no group's log holds any more and what can be mended is kept for whoever needs the body; an
-    /// entry that is to be applied again, or a change of membership, is more than that.
+    /// Returns the corrupt entries that are already truncated or can be repaired from another
+    /// replica. Fails if one must be applied again or is a membership change.
     pub fn filter_repairable(
         &self,
         damaged: Vec<DamagedEntry>,
@@ -371,7 +374,7 @@ impl Recovery<'_> {
             let at = it.index.wrapping_sub(group.truncated.0 + 1) as usize;
             let entry = group.entries.get(at).filter(|_| !gone);
             if !gone && entry.is_none_or(|entry| entry.location != it.location) {
-                // Overwritten by a later leader: nobody will ask for it.
+                // Overwritten by a later leader, so it is never read.
                 continue;
             }
             let applied = self.config.applied.get(&it.group).copied().unwrap_or(0);
@@ -395,7 +398,7 @@ impl Recovery<'_> {
         Ok(repairable)
     }
 
-    /// The error for damage in a segment.
+    /// Builds the error for a corrupt segment.
     pub fn corrupt(&self, segment: u64, offset: u64, what: String) -> OpenError {
         OpenError::Corrupt {
             dir: self.dir.to_owned(),
@@ -406,7 +409,7 @@ impl Recovery<'_> {
         }
     }
 
-    /// The error for a failed operation.
+    /// Returns a function that wraps an I/O error with the action and file name.
     pub fn io(&self, action: &'static str, name: &str) -> impl FnOnce(io::Error) -> OpenError {
         let (dir, name) = (self.dir.to_owned(), name.to_owned());
         move |source| OpenError::Io {

@@ -1,8 +1,8 @@
-//! One group's records in the order they were written: the last writer wins.
+//! Replays one group's records in write order. The last write wins.
 
 use super::{HardState, RecoveredEntry, RecoveredGroup};
 
-/// A group while its records are replayed.
+/// A group's state during replay.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
     pub hard_state: HardState,
@@ -12,10 +12,11 @@ pub(super) struct Replay {
 }
 
 impl Replay {
-    /// An entry; one at or below the last truncates what followed.
+    /// Replays an entry. An index at or below the last one truncates the suffix.
     pub fn entry(&mut self, entry: RecoveredEntry) {
         self.truncate_after(entry.index - 1);
-        // After a gap (its segment is recycled) all before it is truncated, which `finish` verifies.
+        // A gap means a segment was recycled, so everything before it is truncated. `finish`
+        // verifies this.
         if self
             .entries
             .last()
@@ -27,7 +28,8 @@ impl Replay {
         self.entries.push(entry);
     }
 
-    /// A STATE record. Its `last` cuts a suffix whose truncating entry is in a recycled segment.
+    /// Replays a STATE record. `last` drops a suffix that was overwritten by an entry in a recycled
+    /// segment.
     pub fn state(&mut self, hard_state: HardState, truncated: (u64, u64), last: u64) {
         self.hard_state = hard_state;
         self.truncated = self.truncated.max(truncated);
@@ -39,7 +41,7 @@ impl Replay {
         self.entries.drain(..gone);
     }
 
-    /// The group, or a text that says what is missing.
+    /// Returns the recovered group, or an error naming the missing entries.
     pub fn finish(mut self) -> Result<RecoveredGroup, String> {
         let gone = self
             .entries

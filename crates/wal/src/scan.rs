@@ -1,4 +1,4 @@
-//! Batches back from a segment's bytes, with every checksum verified.
+//! Parses batches from a segment file, verifying every checksum.
 
 use std::fmt;
 use std::io;
@@ -7,7 +7,7 @@ use super::DiskFile;
 use super::error::is_unreadable;
 use super::record::{BLOCK, BatchEnd, HEADER, RecordHeader, RecordType};
 
-/// Read at once while scanning, bytes: sequential, and little beside the largest batch.
+/// Read-ahead size in bytes. Large enough for sequential I/O, small compared to the largest batch.
 const WINDOW: usize = 1 << 20;
 
 /// A sliding view of a file.
@@ -17,17 +17,17 @@ pub(super) struct Window<'a> {
     size: u64,
     buffer: Vec<u8>,
     start: u64,
-    /// The device refused a read: from now on no more is asked of it at once than is needed, or a sector that cannot be read
-    /// would hide a mebibyte before it.
+    /// Set after an unreadable sector to disable read-ahead. Otherwise one bad sector would hide
+    /// the mebibyte before it.
     read_ahead_disabled: bool,
 }
 
-/// What a view gives back.
+/// Result of reading a byte range.
 enum RangeRead<'a> {
     Read(&'a [u8]),
-    /// The file ends before.
+    /// The range extends past the end of the file.
     End,
-    /// The device refuses to read them.
+    /// The device returned a read error.
     Unreadable,
 }
 
@@ -38,12 +38,12 @@ pub(super) struct ScannedRecord {
     pub offset: u64,
     /// Payload of STATE and HARDSTATE; empty for entries, whose bodies are not kept.
     pub payload: Vec<u8>,
-    /// An entry whose payload fails its checksum, or cannot be read. Its header says still which entry it is, so that another
-    /// replica can be asked for it.
+    /// Whether the entry's payload is unreadable or fails its checksum. The header still identifies
+    /// the entry, so it can be fetched from another replica.
     pub damaged: bool,
 }
 
-/// A batch that counts: all its headers and its end are right. Payloads of entries may be damaged.
+/// A batch with valid record headers and a valid end record. Entry payloads may be corrupt.
 #[derive(Debug)]
 pub(super) struct ScannedBatch {
     pub records: Vec<ScannedRecord>,
@@ -60,19 +60,20 @@ impl ScannedBatch {
     }
 }
 
-/// What stands at an offset.
+/// Result of scanning for a batch at an offset.
 #[derive(Debug)]
 pub(super) enum Scan {
     /// A whole batch.
     Batch(ScannedBatch),
-    /// Not a batch; `valid_until` is the offset of the first invalid record, equal to the start when nothing is valid.
+    /// Not a batch; `valid_until` is the offset of the first invalid record, equal to the start
+    /// when nothing is valid.
     Invalid {
         valid_until: u64,
         flaw: RecordDefect,
     },
 }
 
-/// What is wrong with bytes that should be a record.
+/// Describes an invalid record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordDefect {
     message: &'static str,
@@ -83,7 +84,7 @@ pub(super) struct RecordDefect {
 }
 
 impl RecordDefect {
-    /// The payload of an entry in an otherwise whole batch.
+    /// Returns the defect for a torn entry payload in an otherwise valid batch.
     pub fn torn_payload() -> RecordDefect {
         RecordDefect {
             message: RecordType::Entry.checksum_error(),
@@ -140,7 +141,7 @@ impl<'a> Window<'a> {
         Ok(Some(&self.buffer[from..from + len]))
     }
 
-    /// Reads up to `want` octets from `at` on; how many there were.
+    /// Reads up to `want` bytes at offset `at` into the buffer. Returns the number read.
     fn fill(&mut self, at: u64, want: usize) -> io::Result<usize> {
         let want = (self.size - at).min(want as u64) as usize;
         self.start = at;
@@ -150,7 +151,7 @@ impl<'a> Window<'a> {
         read
     }
 
-    /// The same, and what the device refuses to give is an answer and no error.
+    /// Like `get`, but returns an unreadable sector as a value instead of an error.
     fn read_range(&mut self, at: u64, len: usize) -> io::Result<RangeRead<'_>> {
         match self.get(at, len) {
             Ok(Some(octets)) => Ok(RangeRead::Read(octets)),
@@ -241,7 +242,7 @@ impl<'a> Window<'a> {
         }
     }
 
-    /// The furthest `durable` that any valid batch at or after `from` claims.
+    /// Returns the highest `durable` position recorded by a valid batch at or after `from`.
     pub fn max_durable_position(
         &mut self,
         segment: u64,

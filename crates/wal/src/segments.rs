@@ -1,4 +1,4 @@
-//! Which segments exist, which are released, and how much room is left.
+//! Tracks existing segments, released segments and free space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,20 +12,21 @@ use super::record::collected_name;
 use super::spare::Spares;
 use super::{Disk, DiskFile, DiskUsage, REMOVED_REPLICA, SegmentInfo};
 
-/// Segment files that readers keep open at most; beyond it all are closed and opened again as needed.
+/// Maximum number of open segment files. At the limit all are closed and reopened on demand.
 const OPEN_FILES: usize = 512;
-/// Less free space than this is full, unless the disk is small.
+/// Minimum free space in bytes before the disk counts as full. Small disks use less.
 const RESERVE_BYTES: u64 = 256 << 20;
-/// More free space than this is never full. What the reserve is for does not grow with the disk: the reserved segments, a
-/// collection's copies, a flush of the metadata, and the seconds until new mail is refused. A twentieth of a shared 10 TB
-/// file system would refuse mail with 500 GB free.
+/// Upper bound on the free-space reserve. The reserve covers the reserved segments, garbage
+/// collection copies, a metadata flush and the seconds until new mail is rejected, none of which
+/// grows with the disk. 5% of a shared 10 TB file system would reject mail with 500 GB free.
 const RESERVE_BYTES_MAX: u64 = 2 << 30;
 
-/// The log's segments, shared by the writer, the readers and the owner of the live counters.
+/// Handle to the log's segments, shared by the writer, the readers and the code that tracks live
+/// data.
 #[derive(Clone)]
 pub struct Segments(pub(super) Arc<Shared>);
 
-/// What the handles share.
+/// State shared by all `Segments` handles.
 pub(super) struct Shared {
     pub disk: Arc<dyn Disk>,
     pub dir: PathBuf,
@@ -33,11 +34,11 @@ pub(super) struct Shared {
     pub capacity: u64,
     pub disk_bytes: Option<u64>,
     pub table: Mutex<SegmentTable>,
-    /// Signalled when the filler hands a spare back.
+    /// Signalled when the background thread finishes zero-filling a spare segment.
     pub spare_returned: Condvar,
     /// Wakes the thread that prepares spares; None without one.
     pub wake: Option<SyncSender<()>>,
-    /// Bytes flushed so far, by which the filler knows whether the disk is busy.
+    /// Total bytes flushed. The zero-filling thread uses this to detect a busy disk.
     pub flushed: AtomicU64,
 }
 
@@ -49,20 +50,20 @@ pub(super) struct SegmentTable {
     pub active: Option<u64>,
     /// True once the first batch of the active segment, with its STATE records, is durable.
     pub active_durable: bool,
-    /// Truncations that owners asked for.
+    /// Requested truncation point (index, term) of each group.
     pub requested_truncations: BTreeMap<u32, (u64, u64)>,
-    /// Truncations that a durable STATE record says.
+    /// Truncation point of each group according to durable STATE records.
     pub durable_truncations: BTreeMap<u32, (u64, u64)>,
-    /// Released by the owner of the live counters, not yet recycled.
+    /// Segments released as holding no live data, but not yet recycled.
     pub released: BTreeSet<u64>,
-    /// Not to be recycled, whatever lives: who wants them, and which.
+    /// Segments that must not be recycled, by pin owner.
     pub pins: BTreeMap<u64, BTreeSet<u64>>,
     pub spares: Spares,
-    /// Highest number of a collected segment so far; 0: none.
+    /// Highest ID of a garbage collector segment so far, or 0.
     pub last_collected: u64,
-    /// Bytes that others use of the same budget.
+    /// Bytes of the disk budget used outside the log.
     pub other_bytes: u64,
-    /// The disk failed outside the writer; its next write says so.
+    /// A disk error from outside the writer, returned by the next write.
     pub failed: Option<io::Error>,
 }
 
@@ -71,11 +72,12 @@ pub(super) struct SegmentTable {
 pub(super) struct Segment {
     pub last: BTreeMap<u32, u64>,
     pub file: Option<Arc<dyn DiskFile>>,
-    /// 0: of the Raft log.
+    /// Garbage collection generation; 0 for a Raft log segment.
     pub generation: u32,
-    /// The collector still writes into it.
+    /// Whether the garbage collector is still writing to the segment.
     pub open: bool,
-    /// Where its last batch ends; `None`: a segment of the collector from before the last start, which nobody has read.
+    /// End offset of the last batch. `None` for an unread garbage collector segment from before the
+    /// last restart.
     pub end: Option<u64>,
 }
 
@@ -88,18 +90,21 @@ impl fmt::Debug for Segments {
 }
 
 impl Segments {
-    /// The last index and term of `group` that is logically gone; the next STATE record says so. Never goes back.
+    /// Sets the truncation point (index, term) of `group`, to be persisted in the next STATE
+    /// record. It never moves backwards.
     pub fn set_truncated(&self, group: u32, truncated: (u64, u64)) {
         let mut table = self.0.lock();
         let wanted = table.requested_truncations.entry(group).or_default();
         *wanted = (*wanted).max(truncated);
     }
 
-    /// Nothing in the segment lives and everything in it is applied durably: recycle it. The log itself waits until a
-    /// newer STATE record that covers it is durable. Unknown and active segments are ignored.
+    /// Marks a segment for recycling. It must hold no live data and be durably applied. Recycling
+    /// waits for a newer durable STATE record that covers it. Unknown and active segments are
+    /// ignored.
     pub fn release(&self, segment: u64) {
         let mut table = self.0.lock();
-        // What is pinned may be about to live: whoever knows what lives asks again when the pin is gone.
+        // Pinned data may be about to become live. The caller releases the segment again after the
+        // unpin.
         let open = table.segments.get(&segment).is_none_or(|it| it.open);
         if !open && table.active != Some(segment) && !table.is_pinned(segment) {
             table.released.insert(segment);
@@ -108,14 +113,15 @@ impl Segments {
         self.0.wake();
     }
 
-    /// Keeps segments from being recycled until [`Segments::unpin`], even released ones: a snapshot is read from them, or
-    /// was written into them and is not referred to yet. Adds to what `owner` has pinned before.
+    /// Prevents segments, even released ones, from being recycled until [`Segments::unpin`]. Used
+    /// while a snapshot is read from them, or was written to them but is not yet referenced. Adds
+    /// to the owner's existing pins.
     pub fn pin(&self, owner: u64, segments: impl IntoIterator<Item = u64>) {
         let mut table = self.0.lock();
         table.pins.entry(owner).or_default().extend(segments);
     }
 
-    /// `owner` needs its segments no longer.
+    /// Removes all pins of an owner.
     pub fn unpin(&self, owner: u64) {
         let known = self.0.lock().pins.remove(&owner).is_some();
         if known {
@@ -141,9 +147,11 @@ impl Segments {
             .collect()
     }
 
-    /// Octets of log that are kept for followers that lag, and for nothing else: of sealed segments of the Raft log whose
-    /// entries are all applied durably (`applied`, the index of each group) and not all truncated, what does not live.
-    /// `live_bytes` says how many octets of a segment do; a few parked messages in each segment must not hide the rest.
+    /// Returns the bytes of log retained only for lagging followers.
+    ///
+    /// Counts the dead bytes in sealed Raft log segments that are durably applied (`applied` has
+    /// each group's index) but not fully truncated. `live_bytes` returns a segment's live bytes, so
+    /// that a few long-queued messages per segment do not hide the rest.
     pub fn kept_for_followers(
         &self,
         applied: &BTreeMap<u32, u64>,
@@ -152,7 +160,7 @@ impl Segments {
         let table = self.0.lock();
         let done = |segment: &Segment| {
             let of = |group: &u32| match table.requested_truncations.get(group) {
-                // Of a replica that is gone nothing will ever be applied again.
+                // A removed replica never applies anything again.
                 Some(&REMOVED_REPLICA) => u64::MAX,
                 _ => applied.get(group).copied().unwrap_or(0),
             };
@@ -181,7 +189,7 @@ impl Segments {
         table.segments.iter().map(info).collect()
     }
 
-    /// How much room there is. Asks the file system, so a call costs a few microseconds.
+    /// Returns disk usage. Queries the file system, which takes a few microseconds.
     pub fn disk(&self) -> DiskUsage {
         self.0.disk_use(&self.0.lock())
     }
@@ -191,25 +199,26 @@ impl Segments {
         self.0.capacity
     }
 
-    /// Bytes that others (the metadata store) use of the same `disk_bytes`.
+    /// Sets how many bytes of `disk_bytes` are used outside the log (by the metadata store).
     pub fn set_other_bytes(&self, bytes: u64) {
         self.0.lock().other_bytes = bytes;
     }
 
-    /// Recycles released segments and keeps spares ready. Only needed when the log was opened without `background`.
+    /// Recycles released segments and keeps spares ready. Only needed when the log was opened
+    /// without `background`.
     pub fn maintain(&self) {
         self.0.maintain();
     }
 }
 
 impl Segment {
-    /// Its file's name.
+    /// Returns the segment's file name.
     pub fn name(&self, id: u64) -> String {
         collected_name(id, self.generation)
     }
 }
 
-/// Are all entries of the segment truncated?
+/// Returns whether all entries in the segment are truncated.
 fn covers(truncated: &BTreeMap<u32, (u64, u64)>, segment: &Segment) -> bool {
     segment
         .last
@@ -222,9 +231,9 @@ impl SegmentTable {
         self.pins.values().any(|pinned| pinned.contains(&id))
     }
 
-    /// Takes out the released segments that nothing needs any more, with the names of their files. One of the Raft log
-    /// waits until a newer, durable STATE record says all that must be remembered of it; one of the collector holds
-    /// nothing that the Raft log knows.
+    /// Removes the released segments that are ready for recycling and returns their file names. A
+    /// Raft log segment must first be covered by a newer durable STATE record. Garbage collector
+    /// segments hold no Raft state and need not wait.
     pub fn take_recyclable(&mut self) -> Vec<String> {
         let active = self.active.filter(|_| self.active_durable);
         let ready = |id: &u64| {
@@ -243,7 +252,8 @@ impl SegmentTable {
         ids.into_iter().filter_map(take).collect()
     }
 
-    /// Replicas that are gone and of which no segment holds anything any more: nothing has to be said of them.
+    /// Drops and returns the removed replicas that have no entries in any segment. They need no
+    /// more STATE records.
     pub fn prune_removed_replicas(&mut self) -> Vec<u32> {
         let held = |group: &u32| self.segments.values().any(|s| s.last.contains_key(group));
         let wanted = self.requested_truncations.iter();
@@ -258,7 +268,7 @@ impl SegmentTable {
         gone
     }
 
-    /// Does a released segment wait for STATE records that are not written yet?
+    /// Returns whether a released segment is waiting for STATE records to be written.
     pub fn needs_state_records(&self) -> bool {
         let waits = |segment: &Segment| {
             covers(&self.requested_truncations, segment)
@@ -272,14 +282,15 @@ impl SegmentTable {
 
 impl Shared {
     pub fn lock(&self) -> MutexGuard<'_, SegmentTable> {
-        // The table is changed by assignments that cannot stop half way, so a panic elsewhere leaves it usable.
+        // The table is changed by assignments that cannot stop half way, so a panic elsewhere
+        // leaves it usable.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Wakes the thread that prepares spares.
     pub fn wake(&self) {
         if let Some(wake) = &self.wake {
-            // A full channel has a wake-up under way already.
+            // A full channel means a wake-up is already pending.
             let _ = wake.try_send(());
         }
     }
@@ -288,7 +299,7 @@ impl Shared {
         self.dir.join(name)
     }
 
-    /// The file of a segment, opened when it is not; None when the segment was recycled.
+    /// Returns a segment's file, opening it if needed. Returns `None` if the segment was recycled.
     pub fn file(&self, id: u64) -> io::Result<Option<Arc<dyn DiskFile>>> {
         let mut table = self.lock();
         match table.segments.get(&id) {
@@ -326,7 +337,7 @@ impl Shared {
             .and_then(|segment| segment.end)
     }
 
-    /// Is the segment still one that holds records?
+    /// Returns whether the segment exists and has not been recycled.
     pub fn has_segment(&self, id: u64) -> bool {
         self.lock().segments.contains_key(&id)
     }
@@ -342,7 +353,7 @@ impl Shared {
         (limit, limit.saturating_sub(in_use).min(fs_free + spare))
     }
 
-    /// May another segment file be made?
+    /// Returns whether there is space for another segment file.
     pub fn may_grow(&self, table: &SegmentTable) -> bool {
         let (_, free) = self.space(table);
         free >= (table.spares.count() as u64 + 1) * self.capacity
@@ -377,7 +388,7 @@ impl DiskUsage {
     }
 }
 
-/// Free bytes below which a disk of `limit` bytes takes no new mail: a twentieth, within bounds.
+/// Returns the free bytes below which a disk of `limit` bytes rejects new mail: 5%, within bounds.
 fn reserve(limit: u64) -> u64 {
     (limit / 20)
         .max(RESERVE_BYTES.min(limit / 8))
@@ -394,7 +405,7 @@ mod tests {
         assert_eq!(reserve(64 * mib), 8 * mib);
         assert_eq!(reserve(2 * gib), 256 * mib);
         assert_eq!(reserve(20 * gib), gib);
-        // Found by a shared file system of 252 GB with 7 GB left, where every mail got 452.
+        // A shared 252 GB file system with 7 GB free must not reject mail with 452.
         assert_eq!(reserve(252 * gib), 2 * gib);
         assert_eq!(reserve(10 << 40), 2 * gib);
     }

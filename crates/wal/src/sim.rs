@@ -1,4 +1,5 @@
-//! A disk in memory that loses what was not synced: any subset of 4 KiB sectors, torn sectors, late directory entries.
+//! In-memory disk for crash simulation. A crash loses any subset of unsynced 4 KiB sectors, tears
+//! sectors and drops recent directory changes.
 
 mod file;
 
@@ -11,11 +12,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use self::file::SimFile;
 use super::{Disk, DiskFile};
 
-/// What a disk writes as one; a torn one is cut at a multiple of [`TEAR_GRANULARITY`].
+/// Sector size in bytes. A torn sector is cut at a multiple of [`TEAR_GRANULARITY`].
 const SECTOR: usize = 4096;
 const TEAR_GRANULARITY: usize = 512;
 
-/// The disk; clones share it.
+/// A simulated disk. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
     state: Arc<Mutex<DiskState>>,
@@ -25,20 +26,20 @@ pub struct SimDisk {
 struct DiskState {
     rng_state: u64,
     capacity: u64,
-    /// Taken by something else, bytes.
+    /// Bytes used by other programs.
     foreign_bytes: u64,
     files: Vec<Inode>,
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
     pending: Vec<DirChange>,
-    /// Handles of an earlier life are dead.
+    /// Incremented on each restart, which invalidates older file handles.
     epoch: u64,
     crash_in: Option<u64>,
     down: bool,
-    /// The sync, of a file or a directory, that fails after this many more.
+    /// Number of file or directory syncs that succeed before one fails.
     fail_sync: Option<u64>,
     fail_write: Option<io::ErrorKind>,
-    /// Octets of files that the device does not give back.
+    /// Unreadable byte ranges, by inode.
     unreadable: Vec<(usize, Range<u64>)>,
 }
 
@@ -47,7 +48,7 @@ struct Inode {
     cached: Vec<u8>,
     durable: Vec<u8>,
     dirty: BTreeSet<usize>,
-    /// Sectors of which the page cache has other octets than the device.
+    /// Sectors whose contents on the device differ from the page cache.
     corrupt_sectors: BTreeSet<usize>,
 }
 
@@ -81,23 +82,25 @@ impl SimDisk {
         }
     }
 
-    /// The power fails in the middle of the operation after `operations` more; all fail until [`SimDisk::restart`].
+    /// Schedules a power failure during the operation that follows `operations` more. All
+    /// operations then fail until [`SimDisk::restart`].
     pub fn crash_after(&self, operations: u64) {
         self.lock().crash_in = Some(operations);
     }
 
-    /// Did the power fail?
+    /// Returns whether the power has failed.
     pub fn is_down(&self) -> bool {
         self.lock().down
     }
 
-    /// Power is back; what was not synced is lost in part. Without a failure before, it fails now.
+    /// Restores power, losing part of the unsynced data. Simulates a power failure first if none
+    /// occurred.
     pub fn restart(&self) {
         self.lock().lose_unsynced();
     }
 
-    /// The process died, the system did not: all that was written stays, open files close. After
-    /// [`SimDisk::crash_after`] struck, it was the process that died in the middle of the operation.
+    /// Simulates a process crash: all written data survives and open files are closed. A failure
+    /// triggered by [`SimDisk::crash_after`] is treated as the process dying mid-operation.
     pub fn kill_process(&self) {
         let mut state = self.lock();
         state.epoch += 1;
@@ -112,13 +115,13 @@ impl SimDisk {
         self.fail_sync_after(0);
     }
 
-    /// After so many more syncs, of files or directories, one fails with EIO: what it should have written is lost, and
-    /// all further syncs succeed.
+    /// Makes one file or directory sync fail with EIO after `syncs` more. Its data is lost, and
+    /// later syncs succeed.
     pub fn fail_sync_after(&self, syncs: u64) {
         self.lock().fail_sync = Some(syncs);
     }
 
-    /// Did the sync fail that [`SimDisk::fail_sync_after`] asked for?
+    /// Returns whether the failure scheduled by [`SimDisk::fail_sync_after`] has occurred.
     pub fn sync_failed(&self) -> bool {
         self.lock().fail_sync.is_none()
     }
@@ -128,8 +131,8 @@ impl SimDisk {
         self.lock().fail_write = Some(kind);
     }
 
-    /// Every read of any of these octets of a file fails with EIO from now on, until they are written again or the disk is
-    /// filled anew. False when there is no such file.
+    /// Makes reads of a byte range fail with EIO until it is overwritten or the disk contents are
+    /// replaced. Returns `false` if the file does not exist.
     pub fn fail_read(&self, path: &Path, range: Range<u64>) -> bool {
         let mut state = self.lock();
         let inode = state.names.get(path).copied();
@@ -137,8 +140,8 @@ impl SimDisk {
         inode.is_some()
     }
 
-    /// Turns over the bits of a byte of the device that `mask` names, and not of the page cache: it is seen once the cache is
-    /// dropped. False when there is no such byte.
+    /// XORs a byte with `mask` on the device only, so the change appears once the page cache is
+    /// dropped. Returns `false` if the byte does not exist.
     pub fn corrupt_on_device(&self, path: &Path, at: usize, mask: u8) -> bool {
         let mut state = self.lock();
         let inode = state.names.get(path).copied();
@@ -150,17 +153,17 @@ impl SimDisk {
         byte.map(|byte| *byte ^= mask).is_some()
     }
 
-    /// Something else takes this much of the disk, bytes.
+    /// Sets the number of bytes used by other programs.
     pub fn set_foreign_bytes(&self, bytes: u64) {
         self.lock().foreign_bytes = bytes;
     }
 
-    /// Turns one bit of a file over, behind everybody's back. False when there is no such byte.
+    /// Silently flips one bit of a file. Returns `false` if the byte does not exist.
     pub fn flip_bit(&self, path: &Path, at: usize) -> bool {
         self.damage(path, at, 1)
     }
 
-    /// Turns over the bits of a byte that `mask` names, behind everybody's back. False when there is no such byte.
+    /// Silently XORs a byte of a file with `mask`. Returns `false` if the byte does not exist.
     pub fn damage(&self, path: &Path, at: usize, mask: u8) -> bool {
         let mut state = self.lock();
         let Some(inode) = state.names.get(path).copied() else {
@@ -175,7 +178,7 @@ impl SimDisk {
         true
     }
 
-    /// What a process that starts now would find: each file with its octets.
+    /// Returns the contents of every file, as a newly started process would see them.
     pub fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
         let state = self.lock();
         let now =
@@ -183,7 +186,7 @@ impl SimDisk {
         state.names.iter().map(now).collect()
     }
 
-    /// Puts these files in the place of everything, durably; open files close.
+    /// Durably replaces all files with `contents` and closes open files.
     pub fn restore_contents(&self, contents: &BTreeMap<PathBuf, Vec<u8>>) {
         let mut state = self.lock();
         state.epoch += 1;
@@ -203,7 +206,7 @@ impl SimDisk {
         state.durable_names = state.names.clone();
     }
 
-    /// Everything is gone, as on a new disk.
+    /// Erases the disk.
     pub fn wipe(&self) {
         let mut state = self.lock();
         state.epoch += 1;
@@ -216,7 +219,7 @@ impl SimDisk {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts an operation; `Err(())` when the power fails during it.
+    /// Counts an operation. Returns the state and whether the power fails during this operation.
     fn step(&self) -> io::Result<(MutexGuard<'_, DiskState>, bool)> {
         let mut state = self.lock();
         if state.down {
@@ -341,7 +344,7 @@ impl Inode {
         }
     }
 
-    /// What is clean is read from the device again.
+    /// Reloads clean sectors from the device.
     fn drop_cache(&mut self) {
         let dirty = &self.dirty;
         let clean = self
@@ -358,7 +361,8 @@ impl Inode {
         }
     }
 
-    /// What a failed sync does on common file systems: pages count as clean, and are dropped sooner or later.
+    /// Discards dirty pages. After a failed sync, common file systems mark them clean and
+    /// eventually evict them.
     fn discard_dirty(&mut self) {
         self.dirty.clear();
         self.cached = self.durable.clone();
@@ -435,7 +439,7 @@ impl Disk for SimDisk {
         }
         let changes = std::mem::take(&mut state.pending);
         if state.fails_this_sync() {
-            // As fsyncgate has it for directories: what is seen stays, what is durable is not known.
+            // fsyncgate for directories: the changes stay visible, but their durability is unknown.
             drop(changes);
             return Err(io::Error::other("input/output error"));
         }

@@ -1,4 +1,5 @@
-//! Spare segments: recycled ones first, new ones when there is room, two kept for the tasks that free space.
+//! Spare segment files. Recycled files are preferred, new ones are created when space allows, and
+//! two are reserved for tasks that free space.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -11,24 +12,28 @@ use super::disk::write_zeros;
 use super::place::WritePriority;
 use super::segments::{SegmentTable, Shared};
 
-/// The spare that only the collector may take (and STATE records, which give segments back): each of its jobs takes one
-/// at most and frees one, so a full disk cannot block what frees it.
+/// Spares reserved for the garbage collector and for STATE records, which release segments. Each
+/// collection takes at most one and frees one, so a full disk cannot block collection.
 const RESERVED_FOR_GC: usize = 1;
-/// Spares that new mail must not take: two are for urgent tasks, because settling and granting is what frees space.
+/// Spares that new mail must not take: two are for urgent tasks, because settling and granting is
+/// what frees space.
 pub(super) const RESERVED: usize = 2 + RESERVED_FOR_GC;
 /// Spares that are kept ready: the reserved ones and the next.
 const READY: usize = RESERVED + 1;
-/// Recycled segments beyond this many are deleted, so that the file system gets a burst's space back.
+/// Maximum number of spares. Further recycled segments are deleted, returning space to the file
+/// system after a burst.
 const MAX_SPARES: u64 = 16;
-/// A spare is filled with zeros only while less than this many bytes a second are flushed: filling doubles the writes,
-/// just when the disk and the processors are busy. At 27 MB/s it took 13 % of a node's processor time, for segments that
-/// recycled ones make superfluous seconds later; below this rate a segment lasts longer than its filling matters.
+/// Spares are zero-filled only while the flush rate is below this many bytes per second. Filling
+/// doubles the writes: at 27 MB/s it cost 13% of a node's CPU time, and recycled segments made it
+/// unnecessary seconds later. Below this rate a segment lasts long enough for the cost not to
+/// matter.
 const QUIET_BYTES_PER_SECOND: u64 = 5_000_000;
-/// Filled between two looks at whether somebody waits for the spare, bytes.
+/// Bytes zero-filled between checks for a waiting writer.
 const FILL_CHUNK_BYTES: u64 = 1 << 20;
-/// How long the preparing thread sleeps when nobody wakes it.
+/// Maximum sleep of the background thread that prepares spares.
 const IDLE: Duration = Duration::from_secs(1);
-/// How long the writer waits for a spare that is being filled: some pieces of [`FILL_CHUNK_BYTES`] on a slow disk.
+/// How long the writer waits for a spare that is being filled: some pieces of [`FILL_CHUNK_BYTES`]
+/// on a slow disk.
 const RETURN_WAIT: Duration = Duration::from_secs(2);
 
 /// A file that may become a segment.
@@ -40,12 +45,12 @@ pub(super) struct Spare {
     pub filled: bool,
 }
 
-/// The spares, and whether one is away being filled.
+/// The pool of spare segment files.
 #[derive(Debug, Default)]
 pub(super) struct Spares {
     pub ready: Vec<Spare>,
     pub filling: bool,
-    /// The writer waits for the one that is away.
+    /// Whether the writer is waiting for the spare being zero-filled.
     pub writer_waiting: bool,
     pub next_name: u64,
 }
@@ -56,7 +61,7 @@ impl Spares {
         self.ready.len() + usize::from(self.filling)
     }
 
-    /// A name that no spare has; `.r` when its blocks are written.
+    /// Returns a unique spare file name, ending in `.r` if the file's blocks are already written.
     pub fn name(&mut self, filled: bool) -> String {
         self.next_name += 1;
         format!(
@@ -76,14 +81,15 @@ impl Spares {
     }
 }
 
-/// The number and kind in a spare's name.
+/// Parses a spare's file name into its number and whether it is filled.
 pub(super) fn parse_name(name: &str) -> Option<(u64, bool)> {
     let (digits, kind) = name.strip_prefix("spare-")?.split_once('.')?;
     Some((digits.parse().ok()?, kind == "r"))
 }
 
 impl Shared {
-    /// A spare. What frees space gets the reserved ones as well, and the answer says whether it is one.
+    /// Takes a spare, and returns whether it was a reserved one. Only writes that free space may
+    /// take those.
     pub fn take_spare(&self, rank: WritePriority) -> io::Result<Option<(Spare, bool)>> {
         let mut table = self.lock();
         if table.spares.count() <= RESERVED {
@@ -114,7 +120,7 @@ impl Shared {
         Ok(spare.map(|spare| (spare, !enough)))
     }
 
-    /// Are the reserved spares complete?
+    /// Returns whether all reserved spares are available.
     pub fn has_full_reserve(&self) -> bool {
         self.lock().spares.count() >= RESERVED
     }
@@ -127,7 +133,7 @@ impl Shared {
         }
     }
 
-    /// Makes spares of released segments, and deletes what is more than needed.
+    /// Turns released segments into spares and deletes the surplus.
     fn recycle(&self) -> io::Result<()> {
         let mut table = self.lock();
         let gone = table.take_recyclable();
@@ -151,7 +157,7 @@ impl Shared {
         for (at, old) in gone.iter().enumerate() {
             let path = self.path(old);
             let file = match self.disk.open(&path) {
-                // Somebody took it away: it is gone, as it should be.
+                // Already deleted externally, which is fine.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened?,
             };
@@ -174,14 +180,14 @@ impl Shared {
         for spare in surplus {
             self.disk.unlink(&self.path(&spare.name))?;
         }
-        // Before anyone writes into a recycled file, its old name must be gone for good: else a crash would bring back
-        // the old segment with the new one's bytes in it.
+        // The rename must be durable before the file is reused, or a crash could restore the old
+        // segment name with new contents.
         self.disk.sync_dir(&self.dir)?;
         self.lock().spares.ready.extend(recycled);
         Ok(())
     }
 
-    /// Makes new spares until there are `target`, as long as there is room. No room is no error.
+    /// Creates spares until there are `target`. Running out of space is not an error.
     pub fn grow(&self, target: usize) -> io::Result<()> {
         loop {
             let mut table = self.lock();
@@ -204,7 +210,8 @@ impl Shared {
                     filled: false,
                 }),
                 Err(error) if is_no_space(&error) => {
-                    // Gives back what was reserved; when even that fails the next start removes it.
+                    // Free the allocated space. If this fails, the file is removed at the next
+                    // startup.
                     let _ = self.disk.unlink(&path);
                     return Ok(());
                 }
@@ -236,7 +243,8 @@ impl Shared {
         filled.map(|_| ())
     }
 
-    /// False: stopped, because the disk is busy or the writer wants the spare.
+    /// Zero-fills a spare. Returns `false` if interrupted because the disk is busy or the writer
+    /// needs the spare.
     fn fill(&self, spare: &Spare, name: &str) -> io::Result<bool> {
         let mut at = 0;
         while at < self.capacity {
@@ -265,7 +273,7 @@ impl Shared {
     }
 }
 
-/// No room on the file system, or in the quota.
+/// Returns whether the file system is full or the quota is exceeded.
 pub(super) fn is_no_space(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -273,7 +281,7 @@ pub(super) fn is_no_space(error: &io::Error) -> bool {
     )
 }
 
-/// The thread that prepares spares; ends when the last handle of the log is gone.
+/// Runs the background thread that prepares spares, until the last log handle is dropped.
 pub(super) fn prepare(shared: Weak<Shared>, woken: Receiver<()>) {
     loop {
         let Some(log) = shared.upgrade() else { return };
@@ -296,5 +304,5 @@ pub(super) fn prepare(shared: Weak<Shared>, woken: Receiver<()>) {
     }
 }
 
-/// How long the flushes are counted before filling begins.
+/// How long the flush rate is measured before zero-filling starts.
 const QUIET_WINDOW: Duration = Duration::from_millis(100);

@@ -1,8 +1,8 @@
-//! What can still be read of a log that does not open: for `postroad queue salvage`. Reads only; believes single records,
-//! where recovery believes whole batches.
+//! Best-effort, read-only scan of a log that fails to open, for `postroad queue salvage`. Unlike
+//! recovery, it accepts individual records rather than whole batches.
 //!
-//! Behind damage the next record is looked for octet by octet, also inside what may be the body of a message. Whoever wrote
-//! that body could have put a record there that looks like ours; a person decides what to do with what is salvaged.
+//! After corruption, the next record is searched for byte by byte, possibly inside a message body.
+//! A sender could have forged a record there, so a person must review the salvaged data.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,35 +16,35 @@ use super::record::{BLOCK, HEADER, RecordHeader, RecordType};
 use super::scan::Window;
 use super::{Disk, DiskFile, EntryKind, Location};
 
-/// What a device refuses to give back at once, octets: disks have sectors of this many or more.
+/// Smallest unit of a read failure in bytes: the minimum disk sector size.
 const SECTOR: u64 = 512;
 
-/// The records of a log by what they say.
+/// Index of the readable records in a log.
 #[derive(Debug, Default)]
 pub struct SalvageScan {
-    /// For each group its entries by index; the last that was written counts.
+    /// Entries of each group by index. The last write wins.
     pub groups: BTreeMap<u32, BTreeMap<u64, SalvagedEntry>>,
-    /// What could not be read between what could, for people.
+    /// Human-readable descriptions of the unreadable ranges between records.
     pub gaps: Vec<String>,
     files: BTreeMap<u64, (PathBuf, Arc<dyn DiskFile>)>,
 }
 
-/// An entry whose header is right.
+/// An entry with a valid header.
 #[derive(Clone, Copy, Debug)]
 pub struct SalvagedEntry {
     /// Raft term.
     pub term: u64,
-    /// What it is for.
+    /// Entry type.
     pub kind: EntryKind,
-    /// Where it lies.
+    /// Location of the record on disk.
     pub location: Location,
 }
 
 impl SalvageScan {
-    /// Looks through all segments in `dir`, of any generation.
+    /// Scans the segments of every generation in `dir`.
     ///
     /// # Errors
-    /// The directory cannot be listed, or a segment not be opened or read.
+    /// Fails if the directory cannot be listed or a segment cannot be opened or read.
     pub fn scan(disk: &dyn Disk, dir: &Path) -> io::Result<SalvageScan> {
         let mut survey = SalvageScan::default();
         for name in disk.list(dir)? {
@@ -73,7 +73,7 @@ impl SalvageScan {
                     at += 1;
                     continue;
                 }
-                // Not one octet of the sector is to be had.
+                // The whole sector is unreadable.
                 Err(error) if is_unreadable(&error) => {
                     gap.get_or_insert(at);
                     at = (at / SECTOR + 1) * SECTOR;
@@ -93,7 +93,7 @@ impl SalvageScan {
         Ok(())
     }
 
-    /// Zeros are no gap: a file is made of them.
+    /// Records a gap unless the range is all zeros, which is just unwritten space.
     fn note_gap(
         &mut self,
         path: &Path,
@@ -135,7 +135,7 @@ impl SalvageScan {
             data_len: header.len - header.context_len,
         };
         let entries = self.groups.entry(header.group).or_default();
-        // A later leader's entry cuts what followed.
+        // An entry from a later term truncates the suffix.
         if entries
             .get(&header.index)
             .is_some_and(|before| before.term < header.term)
@@ -153,10 +153,10 @@ impl SalvageScan {
         );
     }
 
-    /// Context and data of the record at `location`, verified.
+    /// Reads and verifies the record at `location`. Returns its context and data.
     ///
     /// # Errors
-    /// A text that names file, offset, group and index.
+    /// Returns a message naming the file, offset, group and index.
     pub fn read(
         &self,
         location: Location,
@@ -199,15 +199,15 @@ impl SalvageScan {
     }
 }
 
-/// A valid header of this segment.
+/// Returns the record header at `at` if it is valid and belongs to this segment.
 fn header(window: &mut Window<'_>, segment: u64, at: u64) -> io::Result<Option<RecordHeader>> {
     let bytes = window.get(at, HEADER)?;
-    // Cheap first: this is asked of every octet of a gap.
+    // Do the cheap check first, because this runs for every byte of a gap.
     let bytes = bytes.filter(|bytes| bytes[8..12] == (segment as u32).to_le_bytes());
     Ok(bytes.and_then(RecordHeader::decode))
 }
 
-/// `seg-<id>.g<generation>`.
+/// Parses the ID from `seg-<id>.g<generation>`.
 fn segment_number(name: &str) -> Option<u64> {
     let (digits, _) = name.strip_prefix("seg-")?.split_once(".g")?;
     digits.parse().ok()

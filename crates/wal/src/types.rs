@@ -1,5 +1,5 @@
-//! The words of the log: entries, write tasks, locations, what recovery found, how much room is left.
-//! No raft-rs type appears here; `storage` and `node` convert.
+//! Public types of the log: entries, write tasks, locations, recovery results and disk usage. No
+//! raft-rs type appears here; `storage` and `node` convert.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use queue::ClusterId;
 
-/// What a Raft entry is for; the numbers are those on disk.
+/// Type of a Raft entry, with its on-disk value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum EntryKind {
     /// A command of the state machine, or the empty entry of a new leader.
@@ -23,17 +23,17 @@ pub enum EntryKind {
 pub struct Entry {
     /// Raft index, from 1.
     pub index: u64,
-    /// Raft term in which a leader made it.
+    /// Raft term in which the entry was created.
     pub term: u64,
-    /// What it is for.
+    /// Entry type.
     pub kind: EntryKind,
-    /// The command, as `log.proto` writes it.
+    /// The command, encoded as defined in `log.proto`.
     pub context: Bytes,
-    /// Bodies or reports, exactly as they came.
+    /// Message bodies or DSNs, unmodified.
     pub data: Bytes,
 }
 
-/// What a Raft group must never forget (Raft paper, figure 2).
+/// Persistent state of a Raft group (Raft paper, figure 2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     /// Latest term seen.
@@ -44,24 +44,28 @@ pub struct HardState {
     pub commit: u64,
 }
 
-/// What one `Ready` of one group asks the log to make durable.
+/// The data that one `Ready` of a Raft group needs persisted.
 #[derive(Clone, Debug)]
 pub struct WriteTask {
     /// Raft group.
     pub group: u32,
     /// Number of the `Ready`; comes back in [`CompletedWrite`].
     pub number: u64,
-    /// Entries in rising order; the first may lie below the last one written, which then truncates the suffix.
+    /// Entries in rising order; the first may lie below the last one written, which then truncates
+    /// the suffix.
     pub entries: Vec<Entry>,
     /// The hard state, when it changed.
     pub hard_state: Option<HardState>,
-    /// (index, term) of a snapshot that is installed: the group's log is emptied and goes on after it. Before the entries.
+    /// (index, term) of a snapshot to install before the entries. The group's log is emptied and
+    /// continues after it.
     pub reset: Option<(u64, u64)>,
-    /// True when the entries only settle, grant or keep lease sessions: such a task may use the two reserved segments.
+    /// Whether the entries only settle items, grant leases or maintain lease sessions. Such a task
+    /// may use the two reserved segments.
     pub urgent: bool,
 }
 
-/// Where a record lies. The reader verifies group, index and segment in the record itself, so a stale one is noticed.
+/// Location of a record on disk. The reader detects a stale location by checking the record's
+/// group, index and segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Location {
     /// Segment number, never reused.
@@ -74,7 +78,7 @@ pub struct Location {
     pub data_len: u32,
 }
 
-/// One task is durable: its fdatasync returned.
+/// Confirmation that a write task is durable (its fdatasync returned).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CompletedWrite {
     /// Raft group of the task.
@@ -85,21 +89,22 @@ pub struct CompletedWrite {
     pub locations: Vec<(u64, Location)>,
 }
 
-/// What the log held when it was opened.
+/// The log's contents as recovered on open.
 #[derive(Debug, Default)]
 pub struct RecoveredLog {
     /// Every group that ever wrote a hard state, an entry or a truncation.
     pub groups: BTreeMap<u32, RecoveredGroup>,
-    /// Bytes of an unacknowledged last batch that were dropped, for the start-up message; 0 = a clean end.
+    /// Bytes of an unacknowledged last batch that were dropped, for the start-up message; 0 = a
+    /// clean end.
     pub torn_bytes: u64,
-    /// Segments read; 0: the log was never begun, or its disk was lost.
+    /// Number of segments read. 0 means the log was never initialized or its disk was lost.
     pub segments: usize,
-    /// Entries that were acknowledged and whose bytes are damaged, all of them at or below [`LogConfig::applied`]. What
-    /// still needs them gets them from another replica.
+    /// Acknowledged entries with corrupt payloads, all at or below [`LogConfig::applied`]. They are
+    /// fetched from another replica if still needed.
     pub damaged: Vec<DamagedEntry>,
 }
 
-/// An entry that is known to have been durable and cannot be read any more.
+/// An entry that was durable but is now corrupt or unreadable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DamagedEntry {
     /// Raft group.
@@ -108,25 +113,26 @@ pub struct DamagedEntry {
     pub index: u64,
     /// Raft term.
     pub term: u64,
-    /// Where its record stands.
+    /// Location of the record on disk.
     pub location: Location,
-    /// The record is a copy of the entry's data, and no part of the group's log.
+    /// Whether the record is a relocated copy of the entry's data rather than part of the group's
+    /// log.
     pub copy: bool,
 }
 
-/// One group as the log held it.
+/// Recovered state of one Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredGroup {
     /// Term, vote and commit.
     pub hard_state: HardState,
-    /// Index and term of the last entry that is gone; `entries` begin right after it.
+    /// Index and term of the last truncated entry. `entries` starts right after it.
     pub truncated: (u64, u64),
-    /// What is there, without gaps. Bodies are not read into memory.
+    /// The retained entries, without gaps. Bodies are not loaded into memory.
     pub entries: Vec<RecoveredEntry>,
 }
 
 impl RecoveredGroup {
-    /// The term of an entry that is there, or of the one before the first.
+    /// Returns the term of a retained entry or of the last truncated entry.
     pub fn term_of(&self, index: u64) -> Option<u64> {
         if index == self.truncated.0 {
             return Some(self.truncated.1);
@@ -145,20 +151,20 @@ impl RecoveredGroup {
     }
 }
 
-/// An entry without its bytes.
+/// Metadata of a recovered entry, without its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecoveredEntry {
     /// Raft index.
     pub index: u64,
     /// Raft term.
     pub term: u64,
-    /// What it is for.
+    /// Entry type.
     pub kind: EntryKind,
-    /// Where its bytes are.
+    /// Location of the record on disk.
     pub location: Location,
 }
 
-/// The data of an entry, to be kept in a segment of the collector.
+/// An entry's data, to be copied to a garbage collector segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelocatedEntry {
     /// Raft group.
@@ -173,44 +179,47 @@ pub struct RelocatedEntry {
     pub data: Bytes,
 }
 
-/// How much room the log's disk has.
+/// Usage of the log's disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// What all percentages refer to, bytes: `disk_bytes`, or the file system.
+    /// Total capacity in bytes: `disk_bytes`, or the file system's size.
     pub limit: u64,
-    /// Used of it, bytes; spare segments do not count.
+    /// Used bytes, excluding spare segments.
     pub used: u64,
     /// Spare segments and those that could still be made.
     pub free_segments: u64,
-    /// Free bytes that mail cannot have: the segments that are reserved for what frees space, and what is lost at the end
-    /// of the last one.
+    /// Free bytes unavailable to mail: the segments reserved for writes that free space, plus the
+    /// unusable end of the last one.
     pub reserved: u64,
-    /// True when no new mail must be taken: fewer than three free segments, or less free space than the reserve.
+    /// Whether new mail must be rejected, because only the reserved segments are free or free space
+    /// is below the reserve.
     pub full: bool,
     /// `used` of `limit`, percent, 0 to 100.
     pub percent: u8,
 }
 
-/// A segment as the owner of the live counters needs to know it.
+/// Summary of a segment, for the code that tracks live data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
     /// Segment number.
     pub id: u64,
-    /// 0: written by the Raft log; above: by the collector, which counts how often what is in it was copied.
+    /// 0 if written by the Raft log. For a garbage collector segment, how many times its data has
+    /// been copied.
     pub generation: u32,
     /// Nothing more will be written into it.
     pub sealed: bool,
-    /// All its entries are truncated in every group, and no copy into it waits for the state's flush.
+    /// All its entries are truncated in every group, and no copy into it waits for the state's
+    /// flush.
     pub truncated: bool,
     /// Highest index of each group in it, overwritten entries included.
     pub last: BTreeMap<u32, u64>,
 }
 
-/// A truncation beyond everything: of a replica that this node does not have any more. What the log holds of it counts
-/// nowhere, and its segments are released.
+/// Truncation point beyond any index, used for a replica removed from this node. Its entries are
+/// ignored and their segments released.
 pub const REMOVED_REPLICA: (u64, u64) = (1 << 62, 0);
 
-/// How a log is opened.
+/// Configuration of a log.
 #[derive(Clone, Debug)]
 pub struct LogConfig {
     /// The cluster that the segments must belong to.
@@ -225,12 +234,14 @@ pub struct LogConfig {
     pub max_entry_bytes: u32,
     /// A batch is flushed when it is this long, bytes; one entry may exceed it.
     pub batch_bytes: usize,
-    /// For each group the index up to which its state is durable. Damage to bodies of entries up to there can be mended,
-    /// since nothing will apply them again; all other damage keeps the log closed.
+    /// Durably applied index of each group. Corrupt bodies up to this index can be repaired,
+    /// because they are never applied again. Any other corruption makes opening fail.
     pub applied: BTreeMap<u32, u64>,
-    /// The replicas that this node has, by what the log calls them; what it holds of others is [`REMOVED_REPLICA`]. `None`: all.
+    /// Log IDs of this node's replicas, or `None` for all. Other replicas are truncated to
+    /// [`REMOVED_REPLICA`].
     pub replicas: Option<std::collections::BTreeSet<u32>>,
-    /// Make and fill spare segments in a thread. Off, [`super::Segments::maintain`] does it when called (simulation).
+    /// Whether a background thread prepares spare segments. If not (in simulation), call
+    /// [`super::Segments::maintain`].
     pub background: bool,
 }
 
@@ -239,7 +250,7 @@ impl LogConfig {
     pub const SEGMENT_BYTES: u64 = 64 << 20;
     /// A body chunk of 1 MiB and a command of 256 KiB.
     pub const MAX_ENTRY_BYTES: u32 = (1 << 20) + (256 << 10);
-    /// 1 to 4 MiB a flush is where disks reach their bandwidth.
+    /// Default batch size. Disks reach full bandwidth at 1 to 4 MiB per flush.
     pub const BATCH_BYTES: usize = 4 << 20;
 
     /// The defaults for a store.

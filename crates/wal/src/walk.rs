@@ -1,7 +1,8 @@
-//! What lies in a segment, record by record, also where parts of it are damaged: for the collector and the scrubber.
+//! Iterates over a segment's records, skipping corrupt ranges. Used by the garbage collector and
+//! the scrubber.
 //!
-//! Recovery reads batches and believes only whole ones (`scan`); here each record stands for itself, because whoever
-//! walks asks the state about each, and a reference to a record is what makes it count.
+//! Recovery (`scan`) accepts only complete batches. Here each record is checked on its own, because
+//! the caller looks it up in the metadata and only referenced records matter.
 
 use std::io;
 use std::sync::Arc;
@@ -13,10 +14,10 @@ use super::record::{BLOCK, DecodedHeader, HEADER, RecordHeader, RecordType, Segm
 use super::scan::Window;
 use super::{DiskFile, Location, LogReader, ReadError, RelocatedEntry, Segments};
 
-/// Octets of a gap in which the next record is looked for at once.
+/// Bytes read at a time when searching a corrupt range for the next record.
 const SEARCH_CHUNK_BYTES: u64 = 1 << 20;
 
-/// A place in a segment, kept between two steps of a walk.
+/// A resumable cursor over a segment's records.
 #[derive(Debug)]
 pub struct SegmentCursor {
     segment: u64,
@@ -24,13 +25,13 @@ pub struct SegmentCursor {
     at: u64,
     /// Where the last batch ends, if that is known.
     end: Option<u64>,
-    /// What was read last closed a batch, so that the segment may end there.
+    /// Whether the last record read ended a batch, so the segment may end here.
     at_batch_end: bool,
-    /// The segment's own header is not what was written; said once.
+    /// Whether the segment header is corrupt and this has not been reported yet.
     header_corrupt: bool,
 }
 
-/// What stands at a place of a segment.
+/// An item yielded while iterating over a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SegmentItem {
     /// The data of an entry, or a copy of it. Only its header was verified.
@@ -39,20 +40,20 @@ pub enum SegmentItem {
         group: u32,
         /// Raft index.
         index: u64,
-        /// Where it lies.
+        /// Location of the record on disk.
         location: Location,
         /// Its payload passes its checksum.
         intact: bool,
     },
-    /// Damage: nothing can be read from here up to the next record, or a record of the log's own (a STATE, a HARDSTATE, a
-    /// mark, the end of a batch) does not pass its checksum.
+    /// Corruption: either nothing is readable up to the next record, or an internal record (STATE,
+    /// HARDSTATE, durability marker or batch end) fails its checksum.
     Gap,
-    /// The walk is at its end.
+    /// End of the segment.
     End,
 }
 
 impl SegmentCursor {
-    /// From the first record of a segment on; `None` when the segment was recycled.
+    /// Opens a cursor at the segment's first record. Returns `None` if the segment was recycled.
     pub fn begin(segments: &Segments, segment: u64) -> io::Result<Option<SegmentCursor>> {
         let file = segments.0.file(segment)?;
         Ok(file.map(|file| SegmentCursor {
@@ -65,10 +66,11 @@ impl SegmentCursor {
         }))
     }
 
-    /// The same, of what the device holds, and not of what the page cache remembers of it; with the segment's own header.
+    /// Opens a cursor that reads from the device rather than the page cache, and also verifies the
+    /// segment header.
     ///
     /// # Errors
-    /// The file cannot be opened, or its pages not be dropped.
+    /// Fails if the file cannot be opened or its cached pages cannot be dropped.
     pub fn begin_on_device(segments: &Segments, segment: u64) -> io::Result<Option<SegmentCursor>> {
         let mut walk = SegmentCursor::begin(segments, segment)?;
         if let Some(walk) = &mut walk {
@@ -82,12 +84,12 @@ impl SegmentCursor {
         Ok(walk)
     }
 
-    /// Offset of what comes next, octets.
+    /// Returns the byte offset of the next record.
     pub fn offset(&self) -> u64 {
         self.at
     }
 
-    /// Looks at records until `each` wants no more (`false`), or to the end.
+    /// Calls `each` with successive items until it returns `false`.
     pub fn visit(&mut self, mut each: impl FnMut(SegmentItem) -> bool) -> io::Result<()> {
         let file = self.file.clone();
         let mut window = Window::new(file.as_ref())?;
@@ -142,8 +144,8 @@ impl SegmentCursor {
         Ok(header.filter(|header| header.segment == self.segment as u32))
     }
 
-    /// Goes on at the next record, wherever that begins: in the batch whose record is damaged others follow it. Bytes of a
-    /// body that look like a record do no harm: nothing refers to them.
+    /// Skips to the next valid record at any offset, since more records follow a corrupt one in its
+    /// batch. Body bytes that look like a record are harmless, because nothing refers to them.
     fn skip_gap(&mut self, window: &mut Window<'_>) -> io::Result<SegmentItem> {
         let size = self.file.size()?;
         let limit = self.end.unwrap_or(size).min(size);
@@ -151,8 +153,8 @@ impl SegmentCursor {
             return Ok(SegmentItem::End);
         }
         let next = self.search(window, limit)?;
-        // Where the end is not known, what follows a whole batch is the rest of a file that was never full, if nothing in it is
-        // of this segment.
+        // If the end is unknown and no record follows a complete batch, the rest of the file is
+        // unused space.
         let rest = self.end.is_none() && self.at_batch_end && next.is_none();
         self.at = next.unwrap_or(limit);
         self.at_batch_end = next.is_none();
@@ -171,7 +173,7 @@ impl SegmentCursor {
             let Some(bytes) = window.get(at, len)? else {
                 return Ok(None);
             };
-            // Cheap first: the segment's number stands in each header of it.
+            // Do the cheap check first: every record header contains the segment ID.
             let begins = |from: &usize| {
                 let header = &bytes[*from..*from + HEADER];
                 header[8..12] == mark && RecordHeader::decode(header).is_some()
@@ -186,7 +188,8 @@ impl SegmentCursor {
 }
 
 impl LogReader {
-    /// Reads an entry's data for a copy. A copy of a copy is compared with the digest that the first one took.
+    /// Reads an entry's data for relocation. An already relocated body is verified against its
+    /// stored digest.
     ///
     /// # Errors
     /// As [`LogReader::read_entry`].

@@ -1,4 +1,5 @@
-//! The one writer of a device: tasks of all groups into batches, one `pwrite` and one `fdatasync` each.
+//! The single writer for a device. Batches the tasks of all groups, with one `pwrite` and one
+//! `fdatasync` per batch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,7 +18,8 @@ use super::{
     WriteTask,
 };
 
-/// How long after the last flush an idle log says that it was durable: it separates a torn tail from damage.
+/// Idle time after a flush before a durability marker is written. The marker lets recovery tell a
+/// torn tail from corruption.
 const IDLE_MARKER_DELAY: Duration = Duration::from_millis(50);
 
 /// Writes the log. One thread owns it.
@@ -29,9 +31,9 @@ pub struct LogWriter {
     pub(super) groups: BTreeMap<u32, GroupState>,
     pub(super) next_segment: u64,
     pub(super) next_batch: u64,
-    /// All before it is durable.
+    /// Everything before this position is durable.
     pub(super) durable: Position,
-    /// No batch says yet that the last one is durable.
+    /// Whether no later batch records yet that the last batch is durable.
     pub(super) unmarked: bool,
     pub(super) batch: Batch,
     pub(super) last_flush: Instant,
@@ -39,20 +41,20 @@ pub struct LogWriter {
     pub(super) poisoned: bool,
 }
 
-/// Tasks on their way through `write`.
+/// Status of the tasks in one `write` call.
 #[derive(Default)]
 struct Progress {
     done: Vec<CompletedWrite>,
-    /// Complete in the batch that is not flushed yet, with their positions.
+    /// Tasks fully added to the unflushed batch, with their positions in the input.
     buffered: Vec<(usize, CompletedWrite)>,
     unwritten: Vec<usize>,
-    /// Groups with an unwritten task: what follows must wait as well.
+    /// Groups with an unwritten task. Their later tasks must not be written either.
     blocked: BTreeSet<u32>,
 }
 
 impl LogWriter {
-    /// Makes all tasks durable, in the order given. When it returns, so they are; [`WriteError::NoSpace`] names those
-    /// that are not; after [`WriteError::Fatal`] the writer refuses everything.
+    /// Durably writes all tasks in order. [`WriteError::NoSpace`] lists the unwritten tasks. After
+    /// [`WriteError::Fatal`], every call fails.
     pub fn write(&mut self, tasks: &[WriteTask]) -> Result<Vec<CompletedWrite>, WriteError> {
         self.check_alive()?;
         let mut progress = Progress::default();
@@ -90,11 +92,13 @@ impl LogWriter {
         })
     }
 
-    /// Writes the data of committed entries again, durably, and says where each lies now: a snapshot brought them. They
-    /// are garbage until the metadata refer to them, so pin their segments (see [`Segments::pin`]) until these do.
+    /// Durably writes bodies of committed entries received in a snapshot and returns their
+    /// locations. They are garbage until the metadata refers to them, so pin their segments until
+    /// then (see [`Segments::pin`]).
     ///
     /// # Errors
-    /// [`WriteError::NoSpace`]: some may be written, none is referred to. [`WriteError::Fatal`] as ever.
+    /// [`WriteError::NoSpace`], in which case some unreferenced bodies may have been written, or
+    /// [`WriteError::Fatal`].
     pub fn write_bodies(
         &mut self,
         group: u32,
@@ -127,8 +131,9 @@ impl LogWriter {
         }
     }
 
-    /// When the last flush was at least 50 ms ago and no batch says yet that it was durable, writes one that does. Also
-    /// writes the STATE records that a released segment waits for. Call it when there is nothing to write.
+    /// Writes a durability marker for the last batch if it has none and was flushed at least 50 ms
+    /// ago. Also writes the STATE records that released segments are waiting for. Call this when
+    /// idle.
     pub fn mark_if_idle(&mut self) -> Result<(), WriteError> {
         if self.last_flush.elapsed() < IDLE_MARKER_DELAY {
             Ok(())
@@ -137,7 +142,7 @@ impl LogWriter {
         }
     }
 
-    /// [`LogWriter::mark_if_idle`] without the clock.
+    /// Like [`LogWriter::mark_if_idle`], but regardless of the time since the last flush.
     pub fn mark_durable(&mut self) -> Result<(), WriteError> {
         self.check_alive()?;
         let wants_state = self.segments.0.lock().needs_state_records();
@@ -152,7 +157,7 @@ impl LogWriter {
             WritePriority::Urgent
         };
         if !wants_state && !self.fits(0, rank) {
-            // The head of the next segment will say it.
+            // The next segment's header will record the durable position.
             return Ok(());
         }
         // A full disk may wait for these STATE records, so they may take a reserved segment.
@@ -162,13 +167,13 @@ impl LogWriter {
                 self.unmarked = false;
                 Ok(())
             }
-            // The next batch will say it.
+            // The next batch will record the durable position.
             Err(PlacementError::NoSpace) => Ok(()),
             Err(PlacementError::Fatal(error)) => Err(self.poison(error)),
         }
     }
 
-    /// Begins an empty log durably: from now on a log without a segment is one that was lost, and not a new one.
+    /// Durably initializes an empty log, so that a lost log can be told from a new one.
     ///
     /// # Errors
     /// [`WriteError::NoSpace`] without tasks, or [`WriteError::Fatal`].
@@ -193,18 +198,18 @@ impl LogWriter {
         }
     }
 
-    /// The last index and term of `group` that is logically gone. Snapshots set it beyond the log's end, which empties
-    /// the group's log.
+    /// Sets the truncation point (index, term) of `group`. Snapshots set it past the last entry,
+    /// which empties the group's log.
     pub fn set_group_state(&mut self, group: u32, truncated: (u64, u64)) {
         self.segments.set_truncated(group, truncated);
     }
 
-    /// The segments, to share with whoever counts what lives in them.
+    /// Returns a shared handle to the log's segments.
     pub fn segments(&self) -> Segments {
         self.segments.clone()
     }
 
-    /// Who writes the collector's segments.
+    /// Returns a writer for garbage collector segments.
     pub fn gc_writer(&self) -> CollectedWriter {
         CollectedWriter::new(&self.segments, &self.config)
     }
@@ -241,9 +246,10 @@ impl LogWriter {
             self.segments.set_truncated(task.group, snapshot);
         }
         if let Some(wanted) = task.hard_state {
-            // First, so that no entry of a term is durable before the term; with the commit that is durable already, and that no
-            // entry of this task takes back: a part of it may be in the log from a try that found no room for the rest, and
-            // writing it again cuts what stands behind it.
+            // Write the hard state first, so no entry is durable before its term. Cap the commit
+            // index at entries that are durable and that this task does not overwrite: an earlier
+            // attempt may have written part of the task before running out of space, and rewriting
+            // it truncates what follows.
             let state = self.groups.get(&task.group).copied().unwrap_or_default();
             let first = task.entries.first().map(|entry| entry.index - 1);
             let kept = state.last.min(first.unwrap_or(state.last));
@@ -298,14 +304,15 @@ impl LogWriter {
         Ok(())
     }
 
-    /// The group's state, which is put back when the batch is not written.
+    /// Returns the group's state for modification, saving it for rollback if the batch is not
+    /// written.
     fn state_in_batch(&mut self, group: u32) -> &mut GroupState {
         let state = self.groups.entry(group).or_default();
         self.batch.before.entry(group).or_insert(*state);
         state
     }
 
-    /// A hole would make the log unreadable at the next start; better to stop at the bug.
+    /// Fails on a non-contiguous index, which would make the log unreadable at the next startup.
     fn check_order(&self, group: u32, entry: &Entry) -> Result<(), PlacementError> {
         let state = self.groups.get(&group).copied().unwrap_or_default();
         if entry.index > state.last + 1 || entry.index <= state.truncated.0 {
@@ -321,7 +328,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// A truncation beyond the end (a new group that begins at a snapshot) must be in the log before what follows it.
+    /// Persists a truncation past the last entry (a new group starting from a snapshot) before any
+    /// later entries.
     fn adopt_truncation(
         &mut self,
         task: &WriteTask,
@@ -366,7 +374,7 @@ impl LogWriter {
         self.make_room(payload, rank)
     }
 
-    /// One `pwrite`, one `fdatasync`; then what is in the batch is durable, and a new batch is begun.
+    /// Writes the batch with one `pwrite` and one `fdatasync`, then starts a new batch.
     fn flush(&mut self, progress: &mut Progress) -> Result<(), PlacementError> {
         let Some(active) = self.active.as_mut().filter(|_| !self.batch.is_empty()) else {
             progress
@@ -379,7 +387,8 @@ impl LogWriter {
             if !is_no_space(&error) {
                 return Err(PlacementError::Fatal(error));
             }
-            // Nothing of it counts without its end, and the next batch goes to the same place: no hole.
+            // A batch without its end record is invalid, and the next batch overwrites it, so no
+            // hole remains.
             for (at, written) in progress.buffered.drain(..) {
                 progress.unwritten.push(at);
                 progress.blocked.insert(written.group);
@@ -407,7 +416,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Tells the others what the flush made durable.
+    /// Updates the shared segment table after a flush.
     fn publish(&mut self, id: u64, head: bool) {
         let mut table = self.segments.0.lock();
         table.active_durable = true;

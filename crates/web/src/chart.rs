@@ -7,7 +7,7 @@ use crate::{Tone, number, table};
 /// The chart's height in SVG units. A period is one unit wide; the style sheet stretches both.
 const HEIGHT: f64 = 100.0;
 
-/// One kind of value in every bar.
+/// A data series, with one value per period.
 pub struct Series {
     /// Its name in the legend.
     pub name: &'static str,
@@ -15,11 +15,11 @@ pub struct Series {
     pub tone: Tone,
 }
 
-/// One period.
+/// The values of one period.
 pub struct Bar {
-    /// Names the period.
+    /// The period's label.
     pub label: String,
-    /// One value for each series, each with a link to the rows behind it.
+    /// One value per series, each with a link to the underlying rows.
     pub values: Vec<(u64, String)>,
 }
 

@@ -2,12 +2,12 @@
 
 use maud::{Markup, html};
 
-/// What a state means. It sets a colour and a symbol; the text must say it too.
+/// The severity of a status. Selects a colour and a symbol; the text must also convey the status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tone {
-    /// All is well.
+    /// Healthy or successful.
     Good,
-    /// Delayed, or worth a look.
+    /// Delayed, or needs attention.
     Warn,
     /// Failed.
     Bad,
@@ -26,7 +26,7 @@ impl Tone {
     }
 }
 
-/// A state in a word or two.
+/// Renders a short status label.
 pub fn badge(tone: Tone, text: &str) -> Markup {
     html! { span class={ "badge " (tone.class()) } { (text) } }
 }
@@ -36,17 +36,17 @@ pub fn notice(tone: Tone, content: Markup) -> Markup {
     html! { div class={ "notice " (tone.class()) } { (content) } }
 }
 
-/// Stands in for a list without rows. `hint` says how to get some.
+/// Renders the empty state of a list. `hint` explains how to add rows.
 pub fn empty(title: &str, hint: Markup) -> Markup {
     html! { div.empty { p.title { (title) } div { (hint) } } }
 }
 
-/// Code that gets a copy button if JavaScript runs.
+/// Renders code with a copy button, which appears only if JavaScript is enabled.
 pub fn copyable(text: &str) -> Markup {
     html! { span.copyable { code { (text) } button type="button" data-copy hidden { "Copy" } } }
 }
 
-/// A headline figure that links to the rows behind it. Put several into `div.stats`.
+/// Renders a headline figure that links to the underlying rows. Group several in `div.stats`.
 pub fn stat(label: &str, value: &str, href: &str) -> Markup {
     html! { a.stat href=(href) { span { (label) } strong { (value) } } }
 }
@@ -68,7 +68,7 @@ pub fn table(label: &str, headings: &[&str], rows: Markup) -> Markup {
     }
 }
 
-/// A number with thousands separators.
+/// Formats a number with thousands separators.
 pub fn number(value: u64) -> String {
     let digits = value.to_string();
     let mut text = String::new();
@@ -81,7 +81,7 @@ pub fn number(value: u64) -> String {
     text
 }
 
-/// A time in UTC, with its distance from now. Both are milliseconds since the Unix epoch.
+/// Renders a time in UTC and relative to now. Both arguments are milliseconds since the Unix epoch.
 pub fn time(at_ms: u64, now_ms: u64) -> Markup {
     let millis = i64::try_from(at_ms).unwrap_or(i64::MAX);
     let at = jiff::Timestamp::from_millisecond(millis).unwrap_or(jiff::Timestamp::MAX);

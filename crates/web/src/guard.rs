@@ -1,4 +1,4 @@
-//! Serves pages, and checks every request before a page sees it.
+//! Serves pages, and checks every request before it reaches a handler.
 
 use std::io;
 use std::net::IpAddr;
@@ -48,13 +48,13 @@ const ASSETS: [(&str, &str, &str); 3] = [
     ),
 ];
 
-/// Who may use a server.
+/// Access control settings of a server.
 #[derive(Debug, Default)]
 pub struct Guard {
-    /// Host names that requests may use, beside `localhost` and IP addresses. Any other name could
-    /// be an attacker's, pointed at this machine (DNS rebinding).
+    /// Allowed Host names in addition to `localhost` and IP addresses. Other names are rejected to
+    /// prevent DNS rebinding.
     pub hosts: Vec<String>,
-    /// `None`: no login is needed.
+    /// The login secrets, or `None` if no login is required.
     pub login: Option<Login>,
 }
 
@@ -99,7 +99,7 @@ async fn check(State(guard): State<Arc<Guard>>, request: Request, next: Next) ->
 }
 
 impl Guard {
-    /// The response to a request that must not reach a page.
+    /// Returns a rejection or redirect, or `None` if the request may reach its handler.
     fn intercept(&self, request: &Request) -> Option<Response> {
         let headers = request.headers();
         let host = header_text(headers, "host").unwrap_or_default();
@@ -164,7 +164,7 @@ fn login_required() -> Response {
         .render(&site, content)
 }
 
-/// A value that is not ASCII counts as empty, which matches nothing.
+/// Returns a header value. A non-ASCII value is returned as empty, so it matches nothing.
 fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers
         .get(name)

@@ -1,5 +1,5 @@
-//! What the console and the development inbox share: the page layout, its components, and the
-//! checks on every request.
+//! Code shared by the console and the development inbox: page layout, components and request
+//! checks.
 //!
 //! Pages are rendered on the server and work without JavaScript.
 

@@ -52,7 +52,7 @@ impl Login {
     }
 }
 
-/// Compares as integers, so the time does not depend on how many digits are right.
+/// Compares as integers, so that timing does not reveal how many digits match.
 fn equals(hex: &str, secret: u128) -> bool {
     u128::from_str_radix(hex, 16).is_ok_and(|given| given ^ secret == 0)
 }

@@ -1,4 +1,4 @@
-//! The frame around every page.
+//! The layout shared by all pages.
 
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
@@ -6,7 +6,7 @@ use maud::{DOCTYPE, Markup, html};
 
 use crate::copyable;
 
-/// What all pages of one server have in common.
+/// Settings shared by all pages of one server.
 #[derive(Clone, Debug)]
 pub struct Site {
     /// Shown beside the product's name, such as `dev` or a tenant.
@@ -46,7 +46,7 @@ impl Page {
         }
     }
 
-    /// Names the command that prints the same. The caller quotes its arguments for a shell.
+    /// Sets the equivalent CLI command to display. The caller must shell-quote its arguments.
     #[must_use]
     pub fn command(mut self, command: impl Into<String>) -> Page {
         self.command = Some(command.into());

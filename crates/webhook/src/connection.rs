@@ -20,18 +20,18 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::response::Outcome;
 use crate::{guard, now_ms};
 
-/// Time for the name lookup, TCP and TLS: enough to get past two addresses that do not answer.
+/// Timeout for DNS lookup, TCP and TLS. Long enough to skip two unresponsive addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for the receiver to store a batch and answer.
+/// Timeout for the receiver to store a batch and respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for the response's body. The status counts without it.
+/// Timeout for the response body. The status is used even if the body times out.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Octets of a response's body that are read in order to keep the connection.
+/// Maximum response body bytes drained to keep the connection reusable.
 const BODY_BYTES_MAX: usize = 16 * 1024;
-/// A connection is used for so long. A new one follows changes in the DNS.
+/// Maximum age of a connection. Reconnecting picks up DNS changes.
 const LIFETIME: Duration = Duration::from_secs(60);
 
-/// Closed when dropped.
+/// An HTTP/1.1 connection to a webhook receiver. Closed on drop.
 pub(crate) struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
     /// Set if the peer is a proxy that forwards each request.
@@ -57,7 +57,7 @@ impl Connection {
             let dialed = dialer.connect(url, &addresses).await;
             let DialedConnection { socket, forwarding } =
                 dialed.map_err(|error| error.to_string())?;
-            // A socket that refuses this is only slower.
+            // Ignore failure: the socket is only slower.
             let _ = socket.set_nodelay(true);
             if !url.secure {
                 return Connection::handshake(socket, forwarding).await;

@@ -7,7 +7,7 @@ type Metric = (
     &'static str,
 );
 
-/// Only grow.
+/// Webhook counters.
 pub const COUNTERS: &[Metric] = &[
     (
         "postroad_webhook_dead_letters_total",
@@ -26,7 +26,7 @@ pub const COUNTERS: &[Metric] = &[
     ),
 ];
 
-/// Go up and down.
+/// Webhook gauges.
 pub const GAUGES: &[Metric] = &[
     (
         "postroad_webhook_lag_seconds",
@@ -40,7 +40,7 @@ pub const GAUGES: &[Metric] = &[
     ),
 ];
 
-/// Gives the texts to the installed recorder.
+/// Registers the metric descriptions with the installed recorder.
 pub fn describe_metrics() {
     for (name, _, meaning) in COUNTERS {
         metrics::describe_counter!(*name, *meaning);

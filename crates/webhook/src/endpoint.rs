@@ -1,4 +1,5 @@
-//! A sink's receiver, shared by all shards of this node. Batches, tests and redeliveries all go through [`Endpoint::post`].
+//! A webhook endpoint, shared by all shards on this node. Batches, tests and redeliveries all go
+//! through [`Endpoint::post`].
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,28 +26,29 @@ use crate::now_ms;
 use crate::response::{Outcome, Verdict};
 use crate::signature::Signer;
 
-/// Connections of one node to one receiver. Mail needs the same file descriptors.
+/// Maximum connections from one node to one receiver. Mail delivery shares the file descriptor
+/// limit.
 const CONNECTIONS_MAX: usize = 8;
-/// The part of a back-off that another shard's success does not cut short.
+/// Minimum backoff, which another shard's success does not shorten.
 const BACKOFF_FLOOR: Duration = Duration::from_secs(1);
-/// A failing sink is logged this often; the metrics count every failure.
+/// Minimum interval between log messages for a failing webhook. Metrics count every failure.
 const LOG_EVERY: Duration = Duration::from_secs(300);
-/// Octets to reserve for the JSON of a usual event.
+/// Bytes to reserve for the JSON of a typical event.
 const EVENT_BYTES: usize = 768;
 
-/// Everything that is declared about a sink. A change makes a new [`Endpoint`].
+/// A webhook's configuration. Any change creates a new [`Endpoint`].
 #[derive(PartialEq)]
 pub(crate) struct Settings {
     pub sink: Arc<Sink>,
     pub networks: Vec<IpNet>,
-    /// The sink is in the RelayCluster's namespace.
+    /// Whether the EventSink is in the RelayCluster's namespace.
     pub in_cluster_namespace: bool,
     pub has_history: bool,
     /// The CA bundle of this node's pool.
     pub pool_ca: Option<CaBundle>,
 }
 
-/// The settings in the form that requests need.
+/// The parsed URL, TLS connector and signer used for requests.
 struct Target {
     url: Url,
     tls: TlsConnector,
@@ -94,12 +96,12 @@ struct EndpointState {
     oldest_ms: BTreeMap<u32, u64>,
 }
 
-/// One sink as this node knows it.
+/// This node's connections, backoff state and metrics for one webhook.
 pub(crate) struct Endpoint {
     /// `NAMESPACE/NAME`.
     pub name: String,
     pub settings: Settings,
-    /// Where the sink starts in a shard that has no cursor for it.
+    /// Start time in shards that have no cursor for this webhook.
     pub start_ms: u64,
     pub dead_letters: Counter,
     sent: Counter,
@@ -113,7 +115,7 @@ pub(crate) struct Endpoint {
     state: Mutex<EndpointState>,
 }
 
-/// The declared sinks by name.
+/// The configured webhook endpoints by name.
 pub(crate) type Endpoints = Arc<BTreeMap<String, Arc<Endpoint>>>;
 
 impl Endpoint {
@@ -142,7 +144,7 @@ impl Endpoint {
         }
     }
 
-    /// The events that the sink gets; `None` while it gets none.
+    /// Returns the webhook's event filter, or `None` if it is suspended or the history is off.
     pub fn filter(&self) -> Option<Filter> {
         let sink = &self.settings.sink;
         (self.settings.has_history && !sink.suspended).then(|| Filter {
@@ -153,7 +155,7 @@ impl Endpoint {
         })
     }
 
-    /// What is wrong before any request is made.
+    /// Returns a configuration problem that is detectable without a request.
     pub fn config_problem(&self) -> Option<String> {
         match self.settings.has_history {
             true => self.target.as_ref().err().cloned(),
@@ -208,7 +210,7 @@ impl Endpoint {
         let pooled = self.state().idle.pop().filter(Connection::is_reusable);
         if let Some(connection) = pooled {
             let request = target.request(id, body.clone())?;
-            // An error does not count: the receiver may have closed the idle connection just now.
+            // Ignore errors and reconnect: the receiver may have just closed the idle connection.
             if let Ok(outcome) = self.send(connection, request).await {
                 return Ok(outcome);
             }
@@ -246,7 +248,8 @@ impl Endpoint {
         }
     }
 
-    /// Waits for 50 to 100 % of `delay`. Another shard's success ends a long wait, because it shows that an outage is over.
+    /// Waits for 50 to 100 % of `delay`. Another shard's success ends a long wait, because it shows
+    /// that an outage is over.
     pub async fn back_off(&self, delay: Duration) {
         if delay.is_zero() {
             return;
@@ -257,7 +260,8 @@ impl Endpoint {
         let _ = timeout(delay.saturating_sub(BACKOFF_FLOOR), succeeded).await;
     }
 
-    /// Updates the lag metric with a shard's oldest unsent event (0: none), and closes old connections.
+    /// Updates the lag metric with a shard's oldest unsent event (0: none), and closes old
+    /// connections.
     pub fn refresh(&self, shard: u32, oldest_ms: u64) {
         let mut state = self.state();
         state.idle.retain(Connection::is_reusable);

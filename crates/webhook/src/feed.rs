@@ -1,4 +1,5 @@
-//! A shard's events for all its sinks. One reader follows the end of the history; only a sink that is behind reads for itself.
+//! Reads a shard's events for all its webhooks. One shared reader tails the history; only lagging
+//! webhooks issue their own reads.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,18 +15,20 @@ use crate::stored::Shard;
 
 /// Events in one read of the shared reader.
 const PAGE_EVENTS: usize = 1_000;
-/// Recent events in memory: two pages, so that a sink can send one while the next arrives.
+/// Number of recent events kept in memory: two pages, so a webhook can send one while the next
+/// arrives.
 const WINDOW_EVENTS: usize = 2 * PAGE_EVENTS;
-/// The pause after a read that reached the end. Without it, every message would cost a call to the queue.
+/// The pause after a read that reached the end. Without it, every message would cost a call to the
+/// queue.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a read waits at an idle shard.
 const LONG_POLL: Duration = Duration::from_secs(20);
 /// The pause after a failed read.
 pub(crate) const READ_RETRY: Duration = Duration::from_secs(2);
-/// Concurrent reads of sinks that are behind: many sinks catching up must not crowd out mail.
+/// Maximum concurrent reads by lagging webhooks, so that catching up does not starve mail.
 const BACKLOG_READS_MAX: usize = 2;
 
-/// All wanted events after `start`, up to `end`.
+/// Cache of all matching events after `start`, up to `end`.
 struct Window {
     start: EventId,
     end: EventId,
@@ -45,7 +48,8 @@ impl Window {
         }
     }
 
-    /// `None` if the window begins too late.
+    /// Returns up to `limit` matching events after `after`, or `None` if `after` precedes the
+    /// window.
     fn read(&self, after: EventId, filter: &Filter, limit: usize) -> Option<Page> {
         if after < self.start {
             return None;
@@ -62,9 +66,9 @@ impl Window {
     }
 }
 
-/// Reads until it is dropped.
+/// A shard's shared event reader. Runs until dropped.
 pub(crate) struct Feed {
-    /// Covers the filters of all sinks that use this feed.
+    /// The union of the filters of all webhooks that use this feed.
     pub filter: Filter,
     shard: Shard,
     window: watch::Receiver<Option<Window>>,
@@ -85,7 +89,7 @@ impl Feed {
         }
     }
 
-    /// Whether the history goes on after a position.
+    /// Returns whether the history extends past `after`.
     pub fn has_more(&self, after: EventId) -> bool {
         self.window
             .borrow()
@@ -101,7 +105,7 @@ impl Feed {
             .await;
     }
 
-    /// At most `limit` events of one sink.
+    /// Returns up to `limit` events after `after` that match `filter`.
     pub async fn read(
         &self,
         after: EventId,
@@ -169,7 +173,7 @@ async fn read_more(
     Ok(())
 }
 
-/// A filter that covers those of two sinks.
+/// Returns a filter that matches everything that `a` or `b` matches.
 pub(crate) fn union(a: Filter, b: Filter) -> Filter {
     /// An empty list stands for all values.
     fn either<T: Ord>(mut a: Vec<T>, b: Vec<T>) -> Vec<T> {

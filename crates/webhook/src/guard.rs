@@ -1,11 +1,13 @@
-//! The address guard. A tenant chooses the URL and the relay calls it, so it must not lead to what only the relay can reach.
+//! SSRF protection. Tenants choose webhook URLs, so a URL must not lead to addresses that only the
+//! relay can reach.
 
 use std::net::IpAddr;
 
 use ipnet::IpNet;
 use resource::{AddressScope, address_scope};
 
-/// Checks all addresses of a receiver against `access.sinkNetworks`. One forbidden address refuses the host.
+/// Checks all addresses of a receiver against `access.sinkNetworks`. One forbidden address rejects
+/// the host.
 pub(crate) fn check(addresses: &[IpAddr], secure: bool, networks: &[IpNet]) -> Result<(), String> {
     for ip in addresses.iter().map(IpAddr::to_canonical) {
         let listed = networks.iter().any(|network| network.contains(&ip));

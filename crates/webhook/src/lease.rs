@@ -1,6 +1,8 @@
-//! One lease covers all cursors of a shard, so idle sinks cost no writes. Every cursor write is a compare-and-set on it.
+//! The per-shard webhook lease. One lease covers all cursors of a shard, so idle webhooks cost no
+//! writes. Every cursor write is a compare-and-set on the lease.
 //!
-//! No clocks are compared: a lease has expired when a candidate has seen the same revision for [`EXPIRY`].
+//! Clocks are never compared: a lease has expired once a candidate has seen the same revision for
+//! [`EXPIRY`].
 
 use std::time::Duration;
 
@@ -12,17 +14,19 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::now_ms;
 use crate::stored::{OWNER_KEY, Owner, Shard, delete, put};
 
-/// How often the owner renews the lease and commits cursors. A crash repeats the events of this time.
+/// How often the owner renews the lease and commits cursors. A crash resends the events of this
+/// interval.
 pub(crate) const RENEW_INTERVAL: Duration = Duration::from_secs(4);
-/// The owner stops so long after it began its last successful renewal. That outlasts an election in the queue.
+/// The owner stops sending this long after its last successful renewal began. Longer than a queue
+/// leader election.
 const LEASE_VALIDITY: Duration = Duration::from_secs(13);
-/// Candidates wait so long for a renewal.
+/// How long candidates wait for a renewal before taking over.
 const EXPIRY: Duration = Duration::from_secs(15);
 /// Candidates read the lease at least this often.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest random delay before a claim, which spreads the shards over the nodes.
 const CLAIM_DELAY: Duration = Duration::from_millis(500);
-/// Records of the largest size that fit into one entry beside the lease.
+/// Number of maximum-size records that fit in one log entry along with the lease.
 const WRITES_MAX: usize = RECORD_WRITE_BYTES_MAX / (RECORD_KEY_MAX + RECORD_VALUE_MAX) - 1;
 
 const _: () = assert!(
@@ -32,7 +36,7 @@ const _: () = assert!(
 // The manual promises a new owner within half a minute.
 const _: () = assert!(EXPIRY.as_secs() + 2 * POLL_INTERVAL.as_secs() < 30);
 
-/// What a candidate has seen of a lease. Time is an argument.
+/// Tracks when a candidate first saw the lease's current revision. The caller supplies the time.
 #[derive(Default)]
 pub(crate) struct LeaseObserver(Option<(u64, Instant)>);
 
@@ -53,7 +57,8 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Replaces the lease with this revision (0: none). `None`: another node was faster.
+    /// Replaces the lease record at `revision` (0 if there is none). Returns `None` if another node
+    /// won the race.
     pub async fn claim(
         shard: &Shard,
         node: &str,
@@ -105,13 +110,14 @@ impl Lease {
         }
     }
 
-    /// Lets another node take over at once. The record stays, because a queue with full disks could not create it again.
+    /// Lets another node take over at once. The record stays, because a queue with full disks could
+    /// not create it again.
     pub async fn release(&mut self) -> Result<(), CallError> {
         self.owner.node.clear();
         self.renew(&[]).await
     }
 
-    /// Deletes the lease of a shard without sinks.
+    /// Deletes the lease of a shard without webhooks.
     pub async fn remove(&self) -> Result<(), CallError> {
         let expected = Some(self.revision);
         self.shard
@@ -122,7 +128,7 @@ impl Lease {
             .await
     }
 
-    /// False if the lease belongs to another node.
+    /// Applies `writes` and renews the lease. Returns false if another node holds the lease.
     async fn write(&mut self, writes: &[v1::RecordWrite]) -> Result<bool, CallError> {
         let records = self.shard.queue.records();
         loop {
@@ -139,7 +145,7 @@ impl Lease {
                 self.deadline.send_replace(began + LEASE_VALIDITY);
                 return Ok(true);
             }
-            // The conflict may be with a write of our own whose answer was lost.
+            // The conflict may be with our own write whose response was lost.
             match self.shard.get::<Owner>(OWNER_KEY).await? {
                 Some(found) if found.value.claim == self.owner.claim => {
                     self.revision = found.revision

@@ -1,4 +1,5 @@
-//! Webhooks on one delivery node: it follows the declared sinks, and competes for each shard's lease.
+//! Runs webhooks on one delivery node: watches the configured EventSinks and competes for each
+//! shard's lease.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,11 +20,13 @@ use crate::now_ms;
 use crate::owner::ShardOwner;
 use crate::stored::{OWNER_KEY, Owner, Shard};
 
-/// How often a node checks whether the stored format has records yet. The check makes no call.
+/// How often a node checks whether the queue's storage format supports records yet. The check is
+/// local.
 const FORMAT_POLL: Duration = Duration::from_secs(1);
 /// How long a stopping node tries to commit its cursors. Giving up only causes duplicates.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A sink starts so long before this node first saw it: a declaration takes a moment to arrive, and clocks differ.
+/// A new webhook starts this long before this node first saw it, to allow for config propagation
+/// and clock skew.
 const START_MARGIN_MS: u64 = 3_000;
 
 /// What a delivery node needs to send webhooks.
@@ -36,9 +39,9 @@ pub struct Webhooks {
     pub resolver: Resolver,
     /// The proxies through which receivers are reached.
     pub proxies: Proxies,
-    /// A file of CAs that are trusted beside the public ones.
+    /// A file of CAs to trust in addition to the public ones.
     pub tls_ca: Option<PathBuf>,
-    /// Declares the sinks.
+    /// The config that declares the webhooks.
     pub catalog: watch::Receiver<Option<Arc<Catalog>>>,
 }
 
@@ -55,7 +58,7 @@ impl Webhooks {
         let declared = watch::Sender::new(Endpoints::default());
         loop {
             let catalog = self.catalog.borrow_and_update().clone();
-            // Without a catalog, every sink would look deleted.
+            // Without a catalog, every webhook would look deleted.
             if let Some(catalog) = catalog {
                 declared.send_if_modified(|endpoints| self.update(endpoints, &catalog));
                 if tasks.is_empty() && self.queue.records().available() {
@@ -113,7 +116,7 @@ impl Webhooks {
     }
 }
 
-/// This node's bid for one shard.
+/// This node's candidacy for one shard's webhook lease.
 struct Candidate {
     shard: Shard,
     node: String,
@@ -153,7 +156,7 @@ impl Candidate {
             }
             Some(_) => return Ok(None),
             None => {
-                // Nothing is left to clean up, so a relay without sinks makes no further call.
+                // Nothing is left to clean up, so a relay without webhooks makes no further calls.
                 if self
                     .declared
                     .wait_for(|sinks| !sinks.is_empty())

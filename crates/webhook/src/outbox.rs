@@ -1,8 +1,10 @@
-//! The decisions for one sink and shard: what to send, when to retry, and what to set aside. Time is an argument.
+//! Decides, for one webhook and shard, what to send, when to retry and what to dead-letter. The
+//! caller supplies the time.
 //!
-//! A batch that is refused again and again is halved until its first event is alone. That proves nothing yet, because a broken
-//! receiver refuses everything. So the suspect takes turns with a *probe*, an event of another message, and only refusals that
-//! directly follow an accepted probe count against it.
+//! A repeatedly rejected batch is halved until only its first event remains. That alone proves
+//! nothing, because a broken receiver rejects everything. The suspect event therefore alternates
+//! with a *probe*, an event of another message. Only rejections directly after an accepted probe
+//! count against the suspect.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -12,20 +14,22 @@ use events::{Event, EventId, Kind};
 
 use crate::response::Verdict;
 
-/// The first back-off. It is short, so that a receiver that fails now and then still catches up.
+/// Initial backoff. Short, so that an intermittently failing receiver still catches up.
 const BACKOFF_FIRST: Duration = Duration::from_millis(50);
-/// The longest back-off, and so the longest wait after an outage has ended.
+/// Maximum backoff, and therefore the longest delay after an outage ends.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// Failures in a row from which a refusal splits the batch. Fewer are usually chance.
+/// Consecutive failures after which a rejection splits the batch. Fewer are usually transient.
 const SPLIT_AFTER: u32 = 4;
-/// Tries of the suspect after each accepted probe. With one, a balancer that alternates between a good and a broken server would
-/// convict it.
+/// Attempts of the suspect event per accepted probe. With only one, a load balancer alternating
+/// between a healthy and a broken server would cause a false dead letter.
 const TRIES_PER_PROBE: u32 = 2;
-/// Counted refusals that make a dead letter. Where 30 % of requests fail at random, so many in a row have a chance of 4e-9.
+/// Counted rejections that make an event a dead letter. If 30 % of requests fail at random, this
+/// many in a row have a probability of 4e-9.
 const DEAD_LETTER_STRIKES: u32 = 16;
-/// Different probes to choose from: the receiver may refuse some of them too.
+/// Maximum number of probe candidates. The receiver may reject some of them too.
 const PROBES_MAX: usize = 100;
-/// Events that are read ahead to find probes. One message with many recipients can fill several batches.
+/// Events that are read ahead to find probes. One message with many recipients can fill several
+/// batches.
 const READ_AHEAD_MAX: usize = 5_000;
 
 /// What the driver does next.
@@ -39,14 +43,14 @@ pub(crate) enum Step {
     SetAside(Arc<Event>),
 }
 
-/// The evidence against the first pending event.
+/// State of the probing that decides whether the first pending event is a dead letter.
 #[derive(Default)]
 struct ProbeState {
     strikes: u32,
-    /// Further refusals that count before another probe is needed.
+    /// Remaining rejections that count before another probe is needed.
     tries: u32,
     probe_is_due: bool,
-    /// Which of the possible probes to take.
+    /// Index of the probe candidate to use.
     choice: usize,
     in_flight: Option<Arc<Event>>,
     /// The last accepted probe, which is repeated when there is no other.
@@ -55,7 +59,7 @@ struct ProbeState {
 
 /// Events that were read and not yet accepted.
 pub(crate) struct Outbox {
-    /// Each with the time by which it is sent.
+    /// Pending events, each with its send deadline.
     pending: VecDeque<(Instant, Arc<Event>)>,
     read_to: EventId,
     done_to: EventId,
@@ -65,7 +69,7 @@ pub(crate) struct Outbox {
     limit: usize,
     /// The size of the batch being tried, so that a retry is the same request; 0 if there is none.
     batch: usize,
-    /// So many events at the front were refused together.
+    /// Number of events at the front that were rejected together.
     suspects: usize,
     failures: u32,
     probing: Option<ProbeState>,
@@ -89,7 +93,7 @@ impl Outbox {
         }
     }
 
-    /// Where reading goes on.
+    /// Returns the position from which to continue reading.
     pub fn read_to(&self) -> EventId {
         self.read_to
     }
@@ -116,7 +120,7 @@ impl Outbox {
                 && self.probes().count() < PROBES_MAX)
     }
 
-    /// Adds the sink's events up to `next`.
+    /// Appends the webhook's events up to position `next`.
     pub fn push(&mut self, events: Vec<Arc<Event>>, next: EventId, now: Instant) {
         self.done_to = self.cursor();
         self.read_to = self.read_to.max(next);
@@ -149,7 +153,7 @@ impl Outbox {
         Step::Send(batch.map(|(_, event)| event.clone()).collect())
     }
 
-    /// Takes the result of the last [`Step::Send`], and returns the back-off.
+    /// Records the result of the last [`Step::Send`] and returns the backoff.
     pub fn on_response(&mut self, verdict: Verdict) -> Duration {
         if let Some(trial) = &mut self.probing
             && let Some(probe) = trial.in_flight.take()
@@ -196,13 +200,15 @@ impl Outbox {
         self.back_off()
     }
 
-    /// Takes the result of [`Step::SetAside`], and returns the back-off. An event that was not stored stays first in line.
+    /// Records the result of [`Step::SetAside`] and returns the backoff. An event that was not
+    /// stored stays at the front.
     pub fn on_dead_letter_result(&mut self, stored: bool) -> Duration {
         if stored {
             self.advance();
             return Duration::ZERO;
         }
-        // The event gets another try before each attempt to store it, because the receiver may have been repaired.
+        // The event gets another try before each attempt to store it, because the receiver may have
+        // been repaired.
         self.probing = Some(ProbeState {
             strikes: DEAD_LETTER_STRIKES - 1,
             tries: 1,

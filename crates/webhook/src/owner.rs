@@ -1,4 +1,5 @@
-//! The holder of a shard's lease: it runs a stream for each sink, commits the cursors, and takes requests.
+//! The holder of a shard's webhook lease. Runs a stream per webhook, commits cursors and handles
+//! admin requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,19 +19,20 @@ use crate::stored::{
 use crate::stream::Stream;
 use crate::{now_ms, requests};
 
-/// How often a cursor is written that only moved past events which its sink does not want. A new owner reads those again.
+/// Commit interval for cursors that only skipped filtered-out events. A new owner rereads those
+/// events.
 const IDLE_COMMIT: Duration = Duration::from_secs(300);
-/// How long the records of a deleted sink stay, so that a sink that is missing by mistake loses no events.
+/// How long a deleted webhook's records are kept, so that an accidental deletion loses no events.
 const DELETED_GRACE_MS: u64 = 600_000;
 
-/// A cursor as the queue has it.
+/// A cursor as stored in the queue.
 struct CommittedCursor {
     cursor: Cursor,
-    /// Not 0 for a deleted sink.
+    /// Nonzero if the webhook was deleted.
     expires_ms: u64,
 }
 
-/// All maps but `requests` are keyed by the sink's name.
+/// Runs the webhooks of one leased shard. All maps except `requests` are keyed by webhook name.
 pub(crate) struct ShardOwner {
     shard: Shard,
     node: String,
@@ -38,7 +40,7 @@ pub(crate) struct ShardOwner {
     feed: Option<Arc<Feed>>,
     streams: BTreeMap<String, Stream>,
     committed: BTreeMap<String, CommittedCursor>,
-    /// The last cursors of streams whose sinks were deleted, until they are written.
+    /// Final cursors of deleted webhooks, kept until they are written.
     stopped: BTreeMap<String, Cursor>,
     requests: BTreeMap<String, AbortOnDropHandle<()>>,
     full_commit: Instant,
@@ -70,7 +72,7 @@ impl ShardOwner {
         })
     }
 
-    /// Works until no sink is left.
+    /// Runs until no webhook is left.
     pub async fn run(&mut self, declared: &mut watch::Receiver<Endpoints>) {
         let mut failing = false;
         loop {
@@ -142,7 +144,8 @@ impl ShardOwner {
         if all {
             self.full_commit = Instant::now();
         }
-        // A queue with full disks refuses new records. That must not stop the renewal or the other sinks.
+        // A queue with full disks rejects new records. That must not block the renewal or other
+        // webhooks.
         let (known, new): (Vec<_>, Vec<_>) = self
             .changed_cursors(all)
             .into_iter()
@@ -154,7 +157,8 @@ impl ShardOwner {
         self.take_requests().await
     }
 
-    /// Without `all`, a new position alone is not worth a write.
+    /// Returns the cursors to commit. Unless `all` is set, skips cursors of which only the position
+    /// changed.
     fn changed_cursors(&self, all: bool) -> Vec<(String, Cursor)> {
         let changed = self.streams.iter().filter_map(|(name, stream)| {
             let cursor = stream.cursor();
@@ -185,7 +189,7 @@ impl ShardOwner {
         Ok(())
     }
 
-    /// Lets the records of deleted sinks expire, and takes that back for sinks that have returned.
+    /// Sets an expiry on the records of deleted webhooks, and reverts it for recreated ones.
     async fn update_expiry(&mut self) -> Result<(), CallError> {
         for (name, known) in &mut self.committed {
             let declared = self.streams.contains_key(name);

@@ -1,4 +1,5 @@
-//! What a shard's owner does for `postroad sink test` and `postroad sink dead-letters --redeliver`.
+//! Handles `postroad sink test` and `postroad sink dead-letters --redeliver` on the node that holds
+//! a shard's webhook lease.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,10 +12,12 @@ use crate::now_ms;
 use crate::response::{Verdict, one_line};
 use crate::stored::{Action, Answer, Request, Shard, StoredRecord, delete, put};
 
-/// A redelivery begins no request after this time, because the command is waiting for its answer.
+/// A redelivery starts no new HTTP request after this time, because the CLI command is waiting for
+/// the result.
 const REDELIVERY_TIME_MAX: Duration = Duration::from_secs(45);
 
-/// Carries out a request and stores the answer. The owner has already committed the cursor of a replay.
+/// Executes a request and stores the response. For a replay, the lease owner has already committed
+/// the cursor.
 pub(crate) async fn handle_request(
     shard: Shard,
     node: String,
@@ -71,7 +74,7 @@ async fn test(endpoint: &Endpoint, node: &str) -> Result<String, String> {
     }
 }
 
-/// Sends each dead letter alone, and deletes those that are accepted.
+/// Sends each dead letter in its own request and deletes the accepted ones.
 async fn redeliver(shard: &Shard, endpoint: &Endpoint) -> Result<String, String> {
     let began = Instant::now();
     let letters = shard

@@ -1,41 +1,42 @@
-//! What a receiver's response means.
+//! Classifies a webhook receiver's HTTP response.
 
 use std::time::Duration;
 
 use hyper::StatusCode;
 
-/// The longest `Retry-After` that is obeyed, so that one wrong header does not stop a sink for days.
+/// Maximum `Retry-After` that is honored, so that one wrong header cannot stop a webhook for days.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
-/// The pause after 410. The sink is not disabled, because a wrong route would then cost events.
+/// Backoff after a 410. The webhook is not disabled, because a routing mistake would then lose
+/// events.
 const GONE_PAUSE: Duration = Duration::from_secs(600);
-/// The pause after a 429 that names none.
+/// Backoff after a 429 without `Retry-After`.
 const THROTTLED_PAUSE: Duration = Duration::from_secs(1);
-/// Characters of an explanation: it must fit into a record beside an event.
+/// Maximum characters in an explanation, which must fit in a record together with an event.
 const TEXT_CHARS_MAX: usize = 300;
 
 /// The result of a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
     Accepted,
-    /// The content may be the cause.
+    /// Rejected, possibly because of the content.
     Refused,
-    /// The size is the cause.
+    /// Rejected because of the request size.
     TooLarge,
-    /// The content is not the cause.
+    /// Failed for a reason unrelated to the content.
     Unavailable,
 }
 
 /// A verdict with its explanation.
 pub(crate) struct Outcome {
     pub verdict: Verdict,
-    /// One short line.
+    /// A short, single-line explanation.
     pub text: String,
-    /// How long the receiver wants no requests.
+    /// How long to wait before the next request to this receiver.
     pub pause: Duration,
 }
 
 impl Outcome {
-    /// There was no response.
+    /// Returns the outcome of a request that got no response.
     pub fn unavailable(reason: &str) -> Outcome {
         Outcome {
             verdict: Verdict::Unavailable,
@@ -58,7 +59,8 @@ impl Outcome {
             (410, _) => (Verdict::Unavailable, GONE_PAUSE),
             (429, _) => (Verdict::Unavailable, THROTTLED_PAUSE),
             (413, _) => (Verdict::TooLarge, Duration::ZERO),
-            // Firewalls answer 403 or 406 to content, and a handler that crashes on an event answers 500.
+            // Firewalls reject content with 403 or 406, and a handler that crashes on an event
+            // returns 500.
             (400 | 403 | 406 | 409 | 422 | 500, _) => (Verdict::Refused, Duration::ZERO),
             _ => (Verdict::Unavailable, Duration::ZERO),
         };
@@ -78,7 +80,7 @@ impl Outcome {
     }
 }
 
-/// The header holds seconds or a date.
+/// Parses a `Retry-After` value, either seconds or a date.
 fn parse_retry_after(text: &str, now_ms: u64) -> Option<Duration> {
     if let Ok(seconds) = text.parse() {
         return Some(Duration::from_secs(seconds));
@@ -88,7 +90,7 @@ fn parse_retry_after(text: &str, now_ms: u64) -> Option<Duration> {
     Some(Duration::from_millis(at_ms.saturating_sub(now_ms)))
 }
 
-/// Makes a text fit for a record.
+/// Truncates `text` and replaces control characters, for storage in a record.
 pub(crate) fn one_line(text: &str) -> String {
     let chars = text.chars().take(TEXT_CHARS_MAX);
     chars

@@ -1,14 +1,14 @@
-//! Signatures after Standard Webhooks: HMAC-SHA-256 over `id.timestamp.body`.
+//! Signs requests as specified by Standard Webhooks: HMAC-SHA-256 over `id.timestamp.body`.
 
 use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// The keys of one sink: two during a rotation.
+/// The signing keys of one webhook. There are two during a rotation.
 pub(crate) struct Signer(Vec<hmac::Key>);
 
 impl Signer {
-    /// Takes decoded secrets.
+    /// Creates a signer from decoded secrets.
     pub fn new(secrets: &[impl AsRef<[u8]>]) -> Signer {
         let keys = secrets
             .iter()
@@ -16,7 +16,7 @@ impl Signer {
         Signer(keys.collect())
     }
 
-    /// The value of the header `webhook-signature`.
+    /// Returns the value of the `webhook-signature` header.
     pub fn sign(&self, id: &str, timestamp: u64, body: &[u8]) -> String {
         let prefix = format!("{id}.{timestamp}.");
         let signatures = self.0.iter().map(|key| {

@@ -1,4 +1,5 @@
-//! What webhooks keep in each shard's records. Keys and tags are part of the stored format. A sink is named `NAMESPACE/NAME`.
+//! Webhook state stored in each shard's records. Keys and protobuf tags are part of the storage
+//! format. A webhook is named `NAMESPACE/NAME`.
 
 use bytes::Bytes;
 use events::{Event, EventId};
@@ -7,23 +8,24 @@ use proto::{CallError, QueueClient, v1};
 
 /// The key of the [`Owner`].
 pub const OWNER_KEY: &str = "sink-owner/";
-/// The prefix of each [`Cursor`]; the sink follows.
+/// Key prefix of each [`Cursor`], followed by the webhook name.
 pub const CURSOR_PREFIX: &str = "sink-cursor/";
-/// The prefix of each [`DeadLetter`]; the sink and the event's id follow.
+/// Key prefix of each [`DeadLetter`], followed by the webhook name and the event id.
 pub const DEAD_LETTER_PREFIX: &str = "sink-dead/";
-/// The prefix of each [`Request`]; the sink and a random number follow.
+/// Key prefix of each [`Request`], followed by the webhook name and a random number.
 pub const REQUEST_PREFIX: &str = "sink-request/";
 
-/// How long a dead letter is kept: long enough to repair a receiver, but not for ever, because it holds addresses.
+/// Retention of a dead letter. Long enough to repair a receiver, but finite because events contain
+/// addresses.
 pub(crate) const DEAD_LETTER_TTL_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// The lease on the shard's cursors. Each renewal gives the record a new revision.
 #[derive(Clone, PartialEq, Message)]
 pub struct Owner {
-    /// The delivery node; empty after a release.
+    /// The delivery node that holds the lease. Empty after a release.
     #[prost(string, tag = "1")]
     pub node: String,
-    /// Random for each claim.
+    /// A random id, generated for each claim.
     #[prost(fixed64, tag = "2")]
     pub claim: u64,
     /// The owner's clock at the last renewal; only for display.
@@ -31,22 +33,24 @@ pub struct Owner {
     pub renewed_ms: u64,
 }
 
-/// How far a sink has come in one shard. Only the cursor of a deleted sink has an expiry.
+/// A webhook's progress in one shard. The record expires only if the webhook was deleted.
 #[derive(Clone, PartialEq, Message)]
 pub struct Cursor {
-    /// With `number`, the last event that is done.
+    /// Log index of the last completed event.
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// See `index`.
+    /// Number of the last completed event within the entry at `index`.
     #[prost(uint32, tag = "2")]
     pub number: u32,
-    /// The position must first move back to this time: the sink's creation, or the start of a replay.
+    /// If set, the position must first be rewound to this time: the webhook's creation or the start
+    /// of a replay.
     #[prost(uint64, optional, tag = "3")]
     pub rewind_ms: Option<u64>,
-    /// Part of each `webhook-id`. A replay changes it, so that receivers do not discard the requests as retries.
+    /// Part of each `webhook-id`. A replay changes it, so that receivers do not discard the
+    /// requests as retries.
     #[prost(fixed32, tag = "4")]
     pub pass: u32,
-    /// Events that the receiver accepted.
+    /// Number of events that the receiver accepted.
     #[prost(uint64, tag = "5")]
     pub sent: u64,
     /// The time of the oldest unsent event, or 0.
@@ -55,7 +59,7 @@ pub struct Cursor {
     /// Why the last attempt failed; empty after a success.
     #[prost(string, tag = "7")]
     pub problem: String,
-    /// The sink is declared as suspended.
+    /// Whether the webhook is configured as suspended.
     #[prost(bool, tag = "8")]
     pub suspended: bool,
 }
@@ -84,13 +88,13 @@ impl Cursor {
     }
 }
 
-/// An event that the receiver refused while it accepted others.
+/// An event that the receiver rejected while it accepted others.
 #[derive(Clone, PartialEq, Message)]
 pub struct DeadLetter {
     /// A copy of the event, which outlives the history.
     #[prost(message, optional, tag = "1")]
     pub event: Option<v1::Event>,
-    /// When it was set aside.
+    /// When the event became a dead letter.
     #[prost(uint64, tag = "2")]
     pub time_ms: u64,
     /// The receiver's last response.
@@ -99,27 +103,27 @@ pub struct DeadLetter {
 }
 
 impl DeadLetter {
-    /// The event, or why this program cannot read it.
+    /// Decodes the event. Fails if this version cannot read it.
     pub fn to_event(&self) -> Result<Event, String> {
         Event::try_from(self.event.clone().unwrap_or_default())
     }
 }
 
-/// What a command asks of the shard's owner, who writes the answer into the same record.
+/// A CLI request to the shard's lease owner, which writes the response into the same record.
 #[derive(Clone, PartialEq, Message)]
 pub struct Request {
-    /// The sink.
+    /// The webhook's name.
     #[prost(string, tag = "1")]
     pub sink: String,
-    /// What to do.
+    /// The requested operation.
     #[prost(oneof = "Action", tags = "2, 3, 4")]
     pub action: Option<Action>,
-    /// The result.
+    /// The response, once the request has been handled.
     #[prost(message, optional, tag = "5")]
     pub answer: Option<Answer>,
 }
 
-/// See [`Request`].
+/// The operation of a [`Request`].
 #[derive(Clone, Copy, PartialEq, prost::Oneof)]
 pub enum Action {
     /// Send a test event.
@@ -133,16 +137,16 @@ pub enum Action {
     Redeliver(()),
 }
 
-/// See [`Request`].
+/// The response to a [`Request`].
 #[derive(Clone, PartialEq, Message)]
 pub struct Answer {
-    /// The delivery node that did it.
+    /// The delivery node that handled the request.
     #[prost(string, tag = "1")]
     pub node: String,
-    /// It succeeded.
+    /// Whether the request succeeded.
     #[prost(bool, tag = "2")]
     pub ok: bool,
-    /// What happened.
+    /// A description of the result or error.
     #[prost(string, tag = "3")]
     pub text: String,
 }
@@ -153,9 +157,9 @@ pub struct StoredRecord<T> {
     pub key: String,
     /// The value.
     pub value: T,
-    /// For compare-and-set.
+    /// The record's revision, for compare-and-set.
     pub revision: u64,
-    /// When it expires, or 0.
+    /// The expiry time, or 0 for none.
     pub expires_ms: u64,
 }
 
@@ -169,7 +173,7 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// All shards of a queue.
+    /// Returns a handle for every shard of the queue.
     pub async fn all(queue: &QueueClient) -> Result<Vec<Shard>, CallError> {
         let numbers = queue.records().shards().await?.into_iter();
         Ok(numbers
@@ -180,7 +184,7 @@ impl Shard {
             .collect())
     }
 
-    /// One record.
+    /// Reads and decodes one record.
     pub async fn get<T: Message + Default>(
         &self,
         key: &str,
@@ -190,7 +194,7 @@ impl Shard {
         found.pop().flatten().map(decode).transpose()
     }
 
-    /// All records with a prefix.
+    /// Returns all records whose keys start with `prefix`.
     pub async fn list<T: Message + Default>(
         &self,
         prefix: &str,
@@ -202,7 +206,7 @@ impl Shard {
         found.into_iter().map(decode).collect()
     }
 
-    /// A sink's dead letters, in the order of their events.
+    /// Returns a webhook's dead letters in event order.
     pub async fn dead_letters(
         &self,
         sink: &str,
@@ -220,7 +224,7 @@ impl Shard {
     }
 }
 
-/// An unconditional write. With `expires_ms` 0 the record does not expire.
+/// Builds an unconditional write. An `expires_ms` of 0 means no expiry.
 pub fn put(key: &str, value: &impl Message, expires_ms: u64) -> v1::RecordWrite {
     v1::RecordWrite {
         value: Some(value.encode_to_vec().into()),
@@ -229,7 +233,7 @@ pub fn put(key: &str, value: &impl Message, expires_ms: u64) -> v1::RecordWrite 
     }
 }
 
-/// An unconditional deletion.
+/// Builds an unconditional delete.
 pub fn delete(key: &str) -> v1::RecordWrite {
     v1::RecordWrite {
         key: key.to_owned().into(),

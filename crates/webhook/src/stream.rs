@@ -1,4 +1,4 @@
-//! The task that sends one shard's events to one sink, one batch at a time.
+//! The task that sends one shard's events to one webhook, one batch at a time.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,12 +18,13 @@ use crate::outbox::{Outbox, Step};
 use crate::response::{Outcome, Verdict, one_line};
 use crate::stored::{Cursor, DEAD_LETTER_PREFIX, DEAD_LETTER_TTL_MS, DeadLetter, Shard, put};
 
-/// Events in one read, unless a batch is larger. A failing stream holds them in memory.
+/// Events per read, unless the batch size is larger. A failing stream keeps them in memory.
 const READ_EVENTS: usize = 256;
-/// Dead letters of one sink in one shard. A receiver that refuses more needs repair, and the stream waits for it.
+/// Maximum dead letters per webhook and shard. At the limit, the stream waits for the receiver to
+/// be repaired.
 const DEAD_LETTERS_MAX: usize = 100;
 
-/// Stops when dropped.
+/// Handle to the sending task of one webhook and shard. The task stops on drop.
 pub(crate) struct Stream {
     pub endpoint: Arc<Endpoint>,
     shard: u32,
@@ -32,7 +33,8 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    /// A sink that gets no events at present only keeps its cursor.
+    /// Starts the stream. If the webhook currently receives no events, keeps its cursor without
+    /// spawning a task.
     pub fn start(
         shard: &Shard,
         endpoint: Arc<Endpoint>,
@@ -61,7 +63,7 @@ impl Stream {
         }
     }
 
-    /// What may be committed.
+    /// Returns the cursor that is safe to commit.
     pub fn cursor(&self) -> Cursor {
         self.cursor.borrow().clone()
     }
@@ -178,7 +180,8 @@ impl Sender {
             time_ms: now_ms(),
             response: self.progress.borrow().problem.clone(),
         };
-        // Only extreme texts overflow a record. The response gives way first, then the event's details.
+        // Only extremely long texts overflow a record. Truncate the response first, then drop the
+        // event's details.
         while letter.encoded_len() > RECORD_VALUE_MAX {
             if letter.response.pop().is_none() {
                 letter.event = Some(v1::Event::from(&Event {
@@ -205,7 +208,7 @@ impl Sender {
         });
     }
 
-    /// Shows the result of a call to the queue in `postroad sink list`.
+    /// Records the result of a queue call for `postroad sink list`.
     fn record_problem(&self, error: Option<&CallError>) {
         let problem = error
             .map(|error| one_line(&error.to_string()))

@@ -1,10 +1,12 @@
-//! The conditions that follow from `Ready`. kstatus, which Helm 4 and Flux wait with, reads `Reconciling` and `Stalled`.
+//! Conditions derived from `Ready`. kstatus, which Helm 4 and Flux use for waiting, reads
+//! `Reconciling` and `Stalled`.
 
 use resource::ConditionStatus::{False, True};
 
 use super::{Conditions, Reason, find};
 
-/// Reasons that only a person can remove. Others may pass: resources are applied in any order, and quotas free up.
+/// Reasons that need human action. Others may be transient: resources are applied in any order, and
+/// quotas free up.
 const STALLED: [Reason; 10] = [
     Reason::ContainerNotCreated,
     Reason::CrashLoop,
@@ -20,9 +22,11 @@ const STALLED: [Reason; 10] = [
 const PROGRESSING: [Reason; 3] = [Reason::Working, Reason::PodsNotReady, Reason::NotItsTurn];
 
 impl Conditions<'_> {
-    /// Sets `Reconciling` and `Stalled`, and `Progressing` and `Degraded` unless the caller did. Call it after `Ready` is final.
+    /// Sets `Reconciling` and `Stalled`, and `Progressing` and `Degraded` unless the caller did.
+    /// Call it after `Ready` is final.
     pub fn summarize(&mut self) {
-        // Only a paused pool leaves `Ready` unset. The previous verdict holds for the spec that it was about.
+        // Only a paused pool leaves `Ready` unset. The previous value is still valid for the same
+        // generation.
         let previous =
             find(self.before, "Ready").filter(|old| old.observed_generation == self.generation);
         let Some(ready) = find(&self.after, "Ready").or(previous).cloned() else {

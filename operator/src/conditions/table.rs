@@ -1,6 +1,7 @@
-//! Every condition and every reason, with their meaning and what to do: `docs/reference/conditions.md` is printed from this file.
+//! All condition types and reasons, with their meanings and remedies.
+//! `docs/reference/conditions.md` is generated from this file.
 
-/// The conditions: their type, and what holds when they are `True`.
+/// Each condition type and its meaning when `True`.
 pub const TYPES: &[(&str, &str)] = &[
     (
         "Accepted",
@@ -101,16 +102,17 @@ pub const TYPES: &[(&str, &str)] = &[
     ),
 ];
 
-/// Makes [`Reason`] from rows of a name, its meaning, and what to do (empty: nothing).
+/// Defines [`Reason`] from rows of name, meaning and remedy. An empty remedy means that no action
+/// is needed.
 macro_rules! reasons {
     ($($name:ident: $meaning:literal, $remedy:literal;)*) => {
-        /// Why a condition is as it is: one word for programs.
+        /// The machine-readable reason of a condition.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Reason {
             $(#[doc = $meaning] $name,)*
         }
 
-        /// Every reason by its name, with its meaning and what to do.
+        /// The name, meaning and remedy of every reason.
         pub const REASONS: &[(&str, &str, &str)] = &[$((stringify!($name), $meaning, $remedy),)*];
     };
 }

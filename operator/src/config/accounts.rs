@@ -1,5 +1,5 @@
-//! Accounts to the documents that edge nodes get. Pure: the rules are those of `postroad apply`, and on top of them who may declare
-//! what, and what the accounts' Secrets gave.
+//! Compiles accounts into config documents for edge nodes. Pure. Applies the rules of `postroad
+//! apply`, plus namespace admission and the contents of the accounts' Secrets.
 
 use std::collections::BTreeSet;
 
@@ -13,38 +13,39 @@ use super::compile::{Labels, admits, join_faults, named};
 use super::secrets::SecretValue;
 use crate::conditions::{Reason, is_true};
 
-/// An account, and what its Secret gave; `None`: it names none.
+/// An account and the result of reading its Secret, or `None` if it names no Secret.
 pub type AccountLogin<'a> = (&'a SubmissionAccount, Option<SecretValue<AccountSecret>>);
 
-/// What is wrong, for people.
+/// A condition reason with a human-readable message.
 pub type Problem = (Reason, String);
 
-/// What becomes of an account.
+/// The outcome of compiling one account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// What clients log in as.
+    /// The name that clients log in with.
     pub username: String,
-    /// Why it does not count: edge nodes do not have it.
+    /// Why the account was rejected, in which case edge nodes do not get it.
     pub refusal: Option<Problem>,
-    /// What does not work, or not as it is written, although it counts.
+    /// A problem that limits an accepted account.
     pub fault: Option<Problem>,
-    /// The key of its document. Nodes may have none while its Secret was never read.
+    /// The key of the account's config document. Nodes may lack the document if the Secret has
+    /// never been read.
     pub document: Option<String>,
 }
 
-/// What nodes get of accounts.
+/// The compiled accounts of a cluster.
 #[derive(Default)]
 pub struct Accounts {
-    /// New or as before.
+    /// The account documents, whether changed or not.
     pub documents: Vec<Document>,
-    /// Keys of those that nodes keep as they have them.
+    /// Keys of documents that nodes keep unchanged.
     pub kept: BTreeSet<String>,
-    /// Of each account, in their order.
+    /// The outcome for each account, in input order.
     pub verdicts: Vec<Verdict>,
 }
 
-/// Compiles all accounts of a cluster. `domains`: whose the domains are that count; `issuer_error`: why the tokens of ServiceAccounts cannot
-/// be checked.
+/// Compiles all accounts of a cluster. `domains` holds the owners of the accepted domains.
+/// `issuer_error` is the reason why ServiceAccount tokens cannot be verified, if any.
 pub fn compile(
     home: Cluster<'_>,
     labels: &Labels,
@@ -62,7 +63,7 @@ pub fn compile(
         .zip(&secrets)
         .map(|((account, found), secret)| username(account, found.as_ref(), secret))
         .collect();
-    // Who is not admitted keeps nobody from a name.
+    // An account that is not admitted does not reserve its username.
     let is_admitted = |account: &SubmissionAccount| admits(home, labels, namespace(account));
     let admitted = accounts.iter().zip(&usernames);
     let admitted = admitted.filter(|((account, _), _)| is_admitted(account));
@@ -108,7 +109,7 @@ impl Accounts {
             }
         };
         let name_refusal = refusals.iter().find(|one| one.blocks_publishing());
-        // One that may send from nowhere has nothing to log in for.
+        // Reject an account if all its senders were rejected, since it could send nothing.
         let sender_refusal = refusals.first();
         let sender_refusal =
             sender_refusal.filter(|_| refusals.len() >= account.spec.senders.len());
@@ -120,7 +121,7 @@ impl Accounts {
         let key = document.key.to_string();
         let is_active = account.spec.state == AccountState::Active;
         match found {
-            // What nodes know of its passwords is not known here. Who is suspended is so all the same.
+            // The passwords are unknown here, so nodes keep their copy. A suspension is still sent.
             Some(SecretValue::Unreadable(_, None)) if is_active => {
                 self.kept.insert(key.clone());
             }
@@ -156,7 +157,8 @@ fn trouble(refusal: &AccountRefusal) -> Problem {
     (reason, refusal.to_string())
 }
 
-/// What clients log in as. While a Secret that may name it was never read, it is what the status says.
+/// Returns the account's login name. Falls back to the status if the name may come from a Secret
+/// that has never been read.
 fn username(
     account: &SubmissionAccount,
     found: Option<&SecretValue<AccountSecret>>,

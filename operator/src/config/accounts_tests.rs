@@ -1,4 +1,4 @@
-//! Which accounts reach edge nodes, and with what.
+//! Tests of which accounts reach edge nodes, and with what content.
 
 use prost::Message;
 use resource::document::AccountBody;
@@ -34,7 +34,8 @@ fn good(account: &SubmissionAccount) -> AccountLogin<'_> {
     (account, Some(SecretValue::Good(secret("one"))))
 }
 
-/// Namespace `shop` sends from shop.test and all below it, `other` from other.test; `stranger` is not admitted.
+/// Compiles accounts in a cluster where `shop` owns shop.test and its subdomains, `other` owns
+/// other.test, and `stranger` is not admitted.
 fn compiled(accounts: &[AccountLogin<'_>]) -> Accounts {
     let in_list = json!({"key": "kubernetes.io/metadata.name", "operator": "In", "values": ["shop", "other"]});
     let selector = json!({"matchExpressions": [in_list]});
@@ -129,7 +130,7 @@ fn older_account_wins_username_conflict() {
     );
     let all = compiled(&[good(&young), good(&old)]);
     assert_eq!(refusals(&all), [Some(Reason::UsernameConflict), None]);
-    // Who is not admitted holds no name.
+    // An account that is not admitted does not reserve its username.
     let stranger = account("stranger", "c", 1, json!({"username": "web"}));
     let all = compiled(&[good(&old), good(&stranger)]);
     assert_eq!(refusals(&all), [None, Some(Reason::NamespaceNotAllowed)]);
@@ -148,7 +149,7 @@ fn unreadable_secret_keeps_password_and_deleted_one_revokes_it() {
         (Reason::SecretUnreadable, "has no `password`".into())
     );
 
-    // This program never read it, and another one may have.
+    // This process never read the Secret, but an earlier one may have.
     let all = compiled(&[(&own, unread(None))]);
     assert!(all.documents.is_empty());
     assert!(all.kept.contains("SubmissionAccount/shop/own"));
@@ -208,7 +209,7 @@ fn an_older_account_cannot_take_a_username_that_is_in_use() {
     young.status = Some(status("Web", true));
     let renamed = json!({"username": "web", "senders": ["other.test"]});
     let mut old = account("other", "b", 10, renamed);
-    // Right after the change, and after the refusal is written.
+    // The status right after the rename, and after the rejection was written.
     for before in [status("printer", true), status("web", false)] {
         old.status = Some(before);
         let all = compiled(&[good(&old), good(&young)]);

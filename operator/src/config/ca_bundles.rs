@@ -1,4 +1,4 @@
-//! The Secrets that `caSecretName` names: their certificates go to the nodes unsealed.
+//! Reads the Secrets named by `caSecretName`. Their certificates are sent to the nodes unencrypted.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -13,21 +13,21 @@ use super::logins::{MAX_CONCURRENT_READS, SecretName, SecretReferences};
 use super::secrets::{SecretCache, SecretRequest, SecretValue, made};
 use crate::context::Context;
 
-/// What each Secret gave.
+/// The result of reading each CA Secret.
 pub type CaBundles = BTreeMap<SecretName, SecretValue<CaBundle>>;
 
-/// The bundles, kept until their Secrets change.
+/// Parsed bundles, cached until their Secrets change.
 #[derive(Default)]
 struct BundleCache(SecretCache<CaBundle>);
 
-/// The Secrets that a domain names.
+/// Returns the CA Secrets that a domain references.
 pub fn of_domain(domain: &RelayDomain) -> Vec<SecretName> {
     let namespace = domain.metadata.namespace.clone().unwrap_or_default();
     let names = domain.spec.ca_secrets();
     names.map(|name| (namespace.clone(), name.into())).collect()
 }
 
-/// The Secrets that a pool names.
+/// Returns the CA Secrets that a pool references.
 pub fn of_pool(pool: &DeliveryPool) -> Vec<SecretName> {
     let namespace = pool.metadata.namespace.clone().unwrap_or_default();
     let names = pool.spec.ca_secrets();
@@ -77,7 +77,7 @@ pub async fn read(context: &Context, cluster: &str, naming: &SecretReferences<'_
     bundles
 }
 
-/// Adds the bundles' documents. Nodes keep what they have of a Secret that cannot be used.
+/// Adds the bundles' config documents. If a Secret is unreadable, nodes keep their current copy.
 pub fn add(bundles: &CaBundles, pools: &[&DeliveryPool], compiled: &mut Compiled) {
     for ((namespace, secret), found) in bundles {
         let of_pool = pools.iter().any(|pool| {

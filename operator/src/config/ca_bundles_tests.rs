@@ -1,4 +1,4 @@
-//! From CA Secrets at an API server to the catalog of a node.
+//! Tests the path from CA Secrets on an API server to a node's catalog.
 
 use axum::Router;
 use axum::extract::Path;
@@ -13,7 +13,8 @@ use super::*;
 use crate::config::compile::{self, AcceptedDomains, Labels};
 use crate::config::logins::tests::context;
 
-/// In the namespace `large` every Secret is too large, and `absent` has none.
+/// Returns a mock API server. Every Secret in the namespace `large` is too large, and `absent` has
+/// none.
 fn api_server() -> Client {
     let (now, life) = (std::time::SystemTime::now(), crate::pki::days(1));
     let pem = proto::pki::make_ca("test", now, life)

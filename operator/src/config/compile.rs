@@ -1,5 +1,5 @@
-//! What is declared to the documents that the nodes get. Pure: the same compiler as `postroad apply` has, and on top of it who
-//! may declare what, and which signing keys are used.
+//! Compiles resources into config documents for the nodes. Pure. Uses the same compiler as
+//! `postroad apply`, plus admission rules and the selection of signing keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,73 +20,73 @@ use crate::conditions::is_true;
 /// Labels of namespaces, by name.
 pub type Labels = BTreeMap<String, BTreeMap<String, String>>;
 
-/// All that is declared of a cluster.
+/// All resources of a cluster, as input to the compiler.
 #[derive(Clone, Copy)]
 pub struct CompileInput<'a> {
-    /// The cluster itself.
+    /// The RelayCluster.
     pub cluster: &'a RelayCluster,
-    /// Domains that name it.
+    /// The domains that reference the cluster.
     pub domains: &'a [&'a RelayDomain],
-    /// What becomes of each, in their order ([`judge_domains`]).
+    /// The outcome for each domain, in the same order ([`judge_domains`]).
     pub judged: &'a [Result<Document, Refusal>],
-    /// Labels of their namespaces, and of the accounts'.
+    /// Labels of the domains' and accounts' namespaces.
     pub labels: &'a Labels,
     /// Signing keys of the domains.
     pub keys: &'a [SealedKey<'a>],
-    /// Accounts that name the cluster.
+    /// The accounts that reference the cluster.
     pub accounts: &'a [AccountLogin<'a>],
-    /// Its delivery pools.
+    /// The cluster's delivery pools.
     pub pools: &'a [&'a DeliveryPool],
-    /// What the smart hosts of pools and domains are logged in to with.
+    /// Credentials for the smart hosts of pools and domains.
     pub credentials: &'a Credentials,
-    /// Who issues the tokens of ServiceAccounts, while accounts name some.
+    /// The issuer of ServiceAccount tokens, if any account uses a ServiceAccount.
     pub issuer: Option<&'a SecretValue<Issuer>>,
-    /// There is a key to seal with.
+    /// Whether a sealing key is available.
     pub has_sealing_key: bool,
 }
 
-/// What nodes get, and what becomes of each domain.
+/// The compiled config documents and the outcome for each resource.
 pub struct Compiled {
-    /// By key.
+    /// The documents, sorted by key.
     pub documents: Vec<Document>,
-    /// Keys of documents that nodes keep as they have them: they could not be made now, and are not to go.
+    /// Keys of documents that could not be built now. Nodes must keep their current copies.
     pub kept: BTreeSet<String>,
-    /// Of each domain, in their order: the key of its document, or why there is none.
+    /// For each domain, in input order: its document key, or why it was rejected.
     pub verdicts: Vec<Result<String, Refusal>>,
-    /// Of each signing key, in their order: the key of its document; `None`: nodes do not have it.
+    /// For each signing key, in input order: its document key, or `None` if nodes do not get it.
     pub keys: Vec<Option<String>>,
-    /// What becomes of each account, in their order.
+    /// The outcome for each account, in input order.
     pub accounts: Vec<Verdict>,
-    /// Something could not be sealed, because there is no key for it.
+    /// Whether something needs encrypting but no sealing key is available.
     pub lacks_sealing_key: bool,
 }
 
-/// A signing key, and what it is sent as.
+/// A DKIM key and its encrypted private key.
 pub struct SealedKey<'a> {
-    /// Its object.
+    /// The DkimKey resource.
     pub object: &'a DkimKey,
-    /// Its private half.
+    /// The result of encrypting the private key.
     pub sealed: SealOutcome,
 }
 
-/// A private key on its way.
+/// The result of encrypting a private key for the nodes.
 pub enum SealOutcome {
-    /// It is ready to go.
+    /// The encrypted key, ready to send.
     Sealed(Sealed),
-    /// There is nothing to seal with now: nodes keep what they have, or all mail would go unsigned.
+    /// No sealing key is available. Nodes keep their current copy, or all mail would go unsigned.
     KeepExisting,
-    /// Its Secret does not hold it, or nobody is to have it.
+    /// The Secret lacks the key, or no node should have it.
     Nothing,
 }
 
-/// The key's phase is one in which delivery nodes have it.
+/// Returns whether delivery nodes should have the key in its current phase.
 pub fn is_distributed(key: &DkimKey) -> bool {
     let phase = key.status.as_ref().and_then(|status| status.phase);
     let used = matches!(phase, Some(KeyPhase::Published | KeyPhase::Active));
     used && key.spec.revoked != Some(true) && key.metadata.deletion_timestamp.is_none()
 }
 
-/// The cluster as claims see it.
+/// Returns the cluster's namespace and access rules, for admission checks.
 pub fn home(cluster: &RelayCluster) -> Cluster<'_> {
     Cluster {
         namespace: cluster.metadata.namespace.as_deref().unwrap_or_default(),
@@ -94,13 +94,13 @@ pub fn home(cluster: &RelayCluster) -> Cluster<'_> {
     }
 }
 
-/// Whose RelayDomains and accounts the cluster takes.
+/// Returns whether the cluster accepts RelayDomains and accounts from `namespace`.
 pub fn admits(home: Cluster<'_>, labels: &Labels, namespace: &str) -> bool {
     let none = BTreeMap::new();
     resource::admits(home, namespace, labels.get(namespace).unwrap_or(&none))
 }
 
-/// What nodes get of each domain, in their order, or why it does not count.
+/// Returns each domain's config document, or why it was rejected, in input order.
 pub fn judge_domains(
     home: Cluster<'_>,
     domains: &[&RelayDomain],
@@ -124,10 +124,10 @@ pub fn judge_domains(
         .collect()
 }
 
-/// Domains that count, by namespace and name.
+/// Accepted domains, by namespace and name.
 pub type AcceptedDomains<'a> = BTreeMap<(&'a str, &'a str), &'a RelayDomain>;
 
-/// Those of the domains that count; `judged`: what becomes of each, in their order.
+/// Returns the accepted domains. `judged` holds the outcome for each domain, in the same order.
 pub fn accepted<'a>(
     domains: &[&'a RelayDomain],
     judged: &[Result<Document, Refusal>],
@@ -142,10 +142,10 @@ pub fn accepted<'a>(
         .collect()
 }
 
-/// Compiles the whole of a cluster.
+/// Compiles all resources of a cluster.
 ///
 /// # Errors
-/// What is wrong with the RelayCluster itself; then nothing is sent.
+/// Fails if the RelayCluster itself is invalid. Nothing is sent in that case.
 pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, String> {
     let CompileInput {
         cluster,
@@ -163,7 +163,7 @@ pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, String> {
         encode::relay_cluster(own, &cluster.spec).map_err(|faults| join_faults(&faults))?;
     let mut documents = vec![document];
     let mut verdicts = Vec::new();
-    // A name that is held without being relayed for matters only to them.
+    // Reserving the name of a rejected domain matters only if there are wildcard domains.
     let wildcards = domains
         .iter()
         .any(|domain| domain.spec.domain.starts_with('*'));
@@ -241,10 +241,10 @@ pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, String> {
     })
 }
 
-/// By what edge nodes check the tokens of ServiceAccounts.
+/// Builds the document with which edge nodes verify ServiceAccount tokens.
 ///
 /// # Errors
-/// Why it is not known, for people; then nodes keep what they have.
+/// Returns why the issuer is unknown. Nodes then keep their current copy.
 fn token_issuer(of: ResourceId<'_>, found: &SecretValue<Issuer>) -> Result<Document, String> {
     let unread = || found.fault().unwrap_or_default().to_owned();
     let issuer = found.value().ok_or_else(unread)?;
@@ -252,7 +252,7 @@ fn token_issuer(of: ResourceId<'_>, found: &SecretValue<Issuer>) -> Result<Docum
     document.map_err(|faults| join_faults(&faults))
 }
 
-/// The Secrets that smart hosts of accepted domains and of pools are logged in to with.
+/// Returns the Secrets with smart host credentials for the accepted domains and the pools.
 fn secrets_of(domains: &AcceptedDomains<'_>, pools: &[&DeliveryPool]) -> BTreeSet<SecretName> {
     let of_domains = domains.values();
     let of_domains = of_domains.flat_map(|domain| logins::of_domain(domain));
@@ -262,7 +262,7 @@ fn secrets_of(domains: &AcceptedDomains<'_>, pools: &[&DeliveryPool]) -> BTreeSe
         .collect()
 }
 
-/// What delivery nodes get of a smart host's Secret.
+/// Adds the document for a smart host's Secret, or marks the existing document as kept.
 fn add_credential(
     (namespace, secret): &SecretName,
     found: Option<&SecretValue<Sealed>>,
@@ -282,21 +282,22 @@ fn add_credential(
     }
 }
 
-/// At the end of the name of a document that only holds a domain's name. No resource's name has such a sign.
+/// Name suffix of a document that only reserves a domain name. No resource name can contain `~`.
 const RESERVATION_SUFFIX: &str = "~held";
 
-/// A document that holds a name lies beside the domain's own: that one is declared no more, and is retired while mail waits for it.
+/// Gives a name reservation its own key, separate from the domain's document. That document is no
+/// longer declared, and is kept as retired while mail waits for it.
 fn into_reservation(mut held: Document) -> Document {
     held.key.name += RESERVATION_SUFFIX;
     held
 }
 
-/// The document of this key only holds a name, and no mail needs it.
+/// Returns whether the document only reserves a domain name, so that no mail needs it.
 pub fn is_reservation(key: &DocumentKey) -> bool {
     key.name.ends_with(RESERVATION_SUFFIX)
 }
 
-/// Names a resource of the API server.
+/// Builds a `ResourceId` from an object's metadata.
 pub fn named<'a>(
     namespace: Option<&'a str>,
     name: Option<&'a str>,
@@ -311,7 +312,7 @@ pub fn named<'a>(
     }
 }
 
-/// Faults as one text.
+/// Joins faults into one message.
 pub fn join_faults(faults: &[encode::FieldError]) -> String {
     let texts: Vec<String> = faults.iter().map(ToString::to_string).collect();
     texts.join("; ")
@@ -340,13 +341,13 @@ fn claim<'a>(
         created: created.map_or(0, |time| time.0.as_second()),
         labels: labels.get(namespace).unwrap_or(none),
         spec: &domain.spec,
-        // A domain cannot be changed, so what was seen once was seen of it.
+        // The domain name is immutable, so an earlier verification still applies.
         proven: seen.is_some_and(|status| is_true(&status.conditions, "OwnershipVerified")),
     }
 }
 
-/// What an accepted domain says of its mail, if this is a key of it that nodes are to have: the domain signs, and the key is in a phase
-/// for that.
+/// Returns the domain's outbound spec if nodes should have this key: the domain is accepted and
+/// signs, and the key is in a suitable phase.
 pub fn signing_outbound<'a>(
     object: &DkimKey,
     accepted: &AcceptedDomains<'a>,
@@ -363,7 +364,7 @@ pub fn signing_outbound<'a>(
     (outbound.dkim.mode != DkimMode::Off).then_some(outbound)
 }
 
-/// The document of a key that nodes are to have: in use only as its phase says.
+/// Builds the config document of a DKIM key. The key signs only in the `Active` phase.
 fn signing_key(
     of: ResourceId<'_>,
     object: &DkimKey,

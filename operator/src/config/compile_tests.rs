@@ -1,4 +1,4 @@
-//! Who is refused in status reaches no node, and a key signs only by its phase.
+//! Tests that rejected resources reach no node, and that a key signs only in the right phase.
 
 use resource::{DkimKeyStatus, RelayClusterSpec, SubmissionAccount};
 use serde_json::json;
@@ -175,7 +175,7 @@ fn key_distribution_follows_its_phase() {
     );
 }
 
-/// Its Secret was deleted, and with the next look every key of every domain was.
+/// Deleting the sealing key's Secret must not remove every domain's DKIM keys from the nodes.
 #[test]
 fn without_sealing_key_nodes_keep_only_live_keys() {
     let owner = domain("a", "own", 1, json!({"domain": "own.test", "outbound": {}}));
@@ -213,7 +213,7 @@ fn a_key_of_another_tenant_that_names_the_domain_is_not_sent() {
     assert_eq!(compiled(&[&owner], &[stranger, liar]).keys, [None, None]);
 }
 
-/// Else `*` would send as a domain whose own namespace has only a network to mend.
+/// Otherwise `*` could send as a domain that was rejected only for a wrong network.
 #[test]
 fn rejected_domain_is_reserved_against_wildcards() {
     use resource::document::DomainBody;
@@ -241,7 +241,7 @@ fn rejected_domain_is_reserved_against_wildcards() {
     assert!(made.verdicts[0].is_ok() && made.verdicts[1].is_err());
 }
 
-/// The document that held its name took the place of the one by which its mail went.
+/// The name reservation must not replace the document that routes the domain's mail.
 #[test]
 fn queued_mail_of_rejected_domain_keeps_route_and_signature() {
     use resource::{Catalog, Documents, Route, retire};
@@ -263,7 +263,7 @@ fn queued_mail_of_rejected_domain_keeps_route_and_signature() {
     let live = live.next().expect("it is sent");
     let bad = compiled(&[&all, &of_networks(json!(["192.0.2.0/24"]))], &[]);
     assert!(bad.verdicts[1].is_err());
-    // What the look at the queue retires is what is declared no more.
+    // The sync retires documents that are no longer declared.
     assert!(bad.documents.iter().all(|one| one.key != live.key));
     let retired = retire(live.key.clone(), 2, &live.body, 7).expect("it is read");
     let mut documents = Documents::default();

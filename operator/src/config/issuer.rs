@@ -1,5 +1,5 @@
-//! Who issues the tokens of ServiceAccounts, and with which keys it signs them. Edge nodes check tokens by these, without asking the API
-//! server at each login.
+//! Discovers the issuer and signing keys of ServiceAccount tokens. Edge nodes use them to verify
+//! tokens without calling the API server on each login.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -12,33 +12,33 @@ use tokio::time::Instant;
 use super::secrets::SecretValue;
 use crate::context::Context;
 
-/// Where an API server publishes what its tokens are checked by. Every ServiceAccount may read both, unless somebody took the ClusterRole
-/// `system:service-account-issuer-discovery` away.
+/// The API server's OpenID discovery path. Every ServiceAccount may read this and the keys, unless
+/// the ClusterRole `system:service-account-issuer-discovery` was removed.
 const DISCOVERY: &str = "/.well-known/openid-configuration";
 const KEYS: &str = "/openid/v1/jwks";
-/// What was read counts for so long. New keys are published before anything is signed with them.
+/// How long the issuer is cached. New keys are published before anything is signed with them.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 
-/// As the API server publishes it.
+/// The token issuer, as published by the API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Issuer {
-    /// As tokens name it.
+    /// The issuer name that appears in tokens.
     pub name: String,
-    /// Its public keys.
+    /// The issuer's public keys, as a JWK set.
     pub jwks: String,
 }
 
-/// An API server that did not say it is not asked again for so long.
+/// Backoff after a failed discovery request.
 const RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The issuer as it was read last.
+/// Cache of the most recently read issuer.
 #[derive(Debug, Default)]
 pub struct LastIssuer(Mutex<CachedIssuer>);
 
 #[derive(Clone, Debug, Default)]
 struct CachedIssuer {
     issuer: Option<(Instant, Issuer)>,
-    /// Why it could not be read since.
+    /// The time and error of a read that failed since.
     failed: Option<(Instant, String)>,
 }
 
@@ -47,7 +47,7 @@ struct Discovery {
     issuer: String,
 }
 
-/// The issuer of this Kubernetes.
+/// Returns the token issuer of this Kubernetes cluster.
 pub async fn issuer(context: &Context) -> SecretValue<Issuer> {
     let cache = context.cache::<LastIssuer>();
     let last = &cache.0;

@@ -1,6 +1,7 @@
-//! The Secrets of accounts and of smart hosts: what nodes get of them.
+//! Reads the Secrets of accounts and smart hosts for the nodes.
 //!
-//! Of an account's passwords only verifiers leave this program. What a smart host is logged in to with is sealed, as signing keys are.
+//! Account passwords leave the operator only as verifiers. Smart host credentials are encrypted
+//! with the sealing key, like signing keys.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -17,23 +18,24 @@ use super::secrets::{CachedSecret, SecretCache, SecretRequest, SecretValue, made
 use crate::context::Context;
 use crate::index::smart_host_logins;
 
-/// Secrets that are read at once. The API server gives each client a fair share and lets the rest wait.
+/// Maximum concurrent Secret reads. The API server gives each client a fair share and queues the
+/// rest.
 pub const MAX_CONCURRENT_READS: usize = 16;
-/// Characters of an account's user name: `status.username` holds no more.
+/// Maximum length of a username in characters, which is the limit of `status.username`.
 const USERNAME_CHARACTERS_MAX: usize = 254;
-/// Bytes of a smart host's credentials, leaving room for the seal. The queue would refuse a larger
-/// document, and the changes of all other tenants with it.
+/// Maximum size of a smart host's credentials in bytes, leaving room for encryption. The queue
+/// would reject a larger document, along with all other tenants' changes.
 const CREDENTIAL_BYTES_MAX: usize = resource::document::BODY_BYTES_MAX - 1024;
-/// Keys in the Secret of an account, and of a smart host.
+/// Keys in the Secrets of accounts and smart hosts.
 const PASSWORD: &str = "password";
 const PREVIOUS_PASSWORD: &str = "previousPassword";
 const USERNAME: &str = "username";
-/// For smart hosts that are logged in to with OAuth 2.0, in the place of a password or beside one.
+/// Key of a smart host's OAuth 2.0 client secret, used instead of or alongside a password.
 const CLIENT_SECRET: &str = "client-secret";
-/// For OAuth 2.0 too, with or without a client secret.
+/// Key of an OAuth 2.0 refresh token, used with or without a client secret.
 const REFRESH_TOKEN: &str = "refresh-token";
 
-/// What the Secrets gave, by cluster.
+/// Cached results of reading login Secrets, by cluster.
 #[derive(Default)]
 pub struct Logins {
     accounts: SecretCache<AccountSecret>,
@@ -43,42 +45,44 @@ pub struct Logins {
 /// Namespace and name of a Secret.
 pub type SecretName = (String, String);
 
-/// Credentials by the Secrets that hold them.
+/// Encrypted smart host credentials, by Secret.
 pub type Credentials = BTreeMap<SecretName, SecretValue<Sealed>>;
 
-/// For whom Secrets are read.
+/// The cluster for which Secrets are read.
 pub struct SecretReader<'a> {
-    /// The cluster, as results are kept for it.
+    /// The cluster's cache key.
     pub cluster: &'a str,
-    /// Its sealing key, which gives the salts of accounts too.
+    /// The cluster's sealing key, from which account salts are also derived.
     pub sealing_key: Option<&'a SealingKey>,
-    /// Its queue's.
+    /// The id of the cluster's queue.
     pub cluster_id: Option<&'a [u8; 16]>,
 }
 
-/// What is declared of a cluster and names Secrets.
+/// The resources of a cluster that reference Secrets.
 pub struct SecretReferences<'a> {
-    /// The cluster as claims see it.
+    /// The cluster's namespace and access rules.
     pub home: Cluster<'a>,
     /// Labels of the accounts' namespaces.
     pub labels: &'a Labels,
-    /// Accounts that name the cluster.
+    /// The accounts that reference the cluster.
     pub accounts: &'a [&'a SubmissionAccount],
-    /// Domains that count.
+    /// The accepted domains.
     pub accepted: &'a AcceptedDomains<'a>,
     /// Delivery pools.
     pub pools: &'a [&'a DeliveryPool],
 }
 
 impl SecretReferences<'_> {
-    /// The cluster takes accounts of its namespace. Who is refused does not have this program look into any Secret.
+    /// Returns whether the cluster admits the account's namespace. The operator reads no Secret for
+    /// an account that is not admitted.
     pub fn admits(&self, account: &SubmissionAccount) -> bool {
         let namespace = account.metadata.namespace.as_deref();
         compile::admits(self.home, self.labels, namespace.unwrap_or_default())
     }
 }
 
-/// What the Secret of each account gives, in their order; `None`: the account names none, or the cluster does not admit it.
+/// Reads each account's Secret, in input order. An entry is `None` if the account names no Secret
+/// or is not admitted.
 pub async fn read_account_secrets(
     context: &Context,
     reader: &SecretReader<'_>,
@@ -127,16 +131,16 @@ pub async fn read_account_secrets(
     found
 }
 
-/// What is said while there is nothing to make salts from.
+/// Status message when there is no sealing key to derive salts from.
 const NO_SALT: &str = "the RelayCluster has no sealing key, and without it no password is taken over; see its condition ConfigSynced";
-/// What is said while there is nothing to seal with.
+/// Status message when credentials cannot be encrypted.
 const NO_SEAL: &str = "the RelayCluster has no sealing key or no queue, and without them no password reaches a node; see its condition ConfigSynced";
 
-/// What came of one Secret.
+/// The result of reading one Secret.
 struct SecretRead<T> {
-    /// Who names it.
+    /// The cache key, as `namespace/name`.
     cache_key: String,
-    /// To be kept for the next time.
+    /// The cache entry for the next reconcile.
     made: Option<CachedSecret<T>>,
     found: SecretValue<T>,
 }
@@ -152,7 +156,7 @@ impl<T: Clone> SecretRead<T> {
         }
     }
 
-    /// It was not read: what was made of it before stays.
+    /// Returns the result for a Secret that was not read, keeping the previous value.
     fn skipped(cache_key: String, made: Option<CachedSecret<T>>, reason: &str) -> SecretRead<T> {
         let former = made.as_ref().and_then(|made| made.found.value());
         let found = SecretValue::Unreadable(reason.into(), former.cloned());
@@ -169,10 +173,10 @@ impl<T: Clone> SecretRead<T> {
     }
 }
 
-/// What an account's Secret says.
+/// Parses an account's Secret.
 ///
 /// # Errors
-/// What is wrong with it, for people.
+/// Returns a human-readable description of the problem.
 fn parse_account_secret(secret: &Secret, salt: [u8; SALT_BYTES]) -> Result<AccountSecret, String> {
     let password = text(secret, PASSWORD)?.ok_or_else(|| format!("has no `{PASSWORD}`"))?;
     let username = text(secret, USERNAME)?;
@@ -196,17 +200,17 @@ fn parse_account_secret(secret: &Secret, salt: [u8; SALT_BYTES]) -> Result<Accou
     })
 }
 
-/// A smart host's login, and the namespace of what names it.
+/// The namespace of the referencing resource, and a smart host's login.
 pub type NamedLogin<'a> = (&'a str, &'a SmartHostAuth);
 
-/// The logins of a pool's smart hosts that need a Secret.
+/// Returns the logins of a pool's smart hosts that need a Secret.
 pub fn of_pool(pool: &DeliveryPool) -> impl Iterator<Item = NamedLogin<'_>> {
     let namespace = pool.metadata.namespace.as_deref().unwrap_or_default();
     let logins = smart_host_logins(pool).filter(|auth| !auth.uses_workload_identity());
     logins.map(move |auth| (namespace, auth))
 }
 
-/// The logins that a domain's smart hosts need.
+/// Returns the logins of a domain's smart hosts.
 pub fn of_domain(domain: &RelayDomain) -> impl Iterator<Item = NamedLogin<'_>> {
     let namespace = domain.metadata.namespace.as_deref().unwrap_or_default();
     let outbound = domain.spec.outbound.iter();
@@ -214,8 +218,9 @@ pub fn of_domain(domain: &RelayDomain) -> impl Iterator<Item = NamedLogin<'_>> {
     hosts.filter_map(move |host| Some((namespace, host.auth.as_ref()?)))
 }
 
-/// The credentials behind these logins, sealed for delivery nodes. Each Secret is read once, and all its credentials are sent:
-/// one smart host may want its password and another one its client secret.
+/// Reads the smart host credentials and encrypts them for delivery nodes. Each Secret is read once
+/// and all its credentials are sent, because one smart host may need its password and another its
+/// client secret.
 pub async fn credentials(
     context: &Context,
     reader: &SecretReader<'_>,
@@ -272,10 +277,11 @@ pub async fn credentials(
     found
 }
 
-/// What the Secret of a smart host says. A text that stands there alone is for every login, whatever its key.
+/// Parses a smart host's Secret. If it has only a password or only a client secret, that value
+/// serves every login.
 ///
 /// # Errors
-/// What is wrong with it, for people.
+/// Returns a human-readable description of the problem.
 fn credential(secret: &Secret) -> Result<SecretBody, String> {
     let data = |key: &str| Some(&*secret.data.as_ref()?.get(key)?.0);
     let (certificate, key) = (CertificateBody::CERTIFICATE, CertificateBody::KEY);

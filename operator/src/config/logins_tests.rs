@@ -1,4 +1,4 @@
-//! What nodes get of the Secrets of accounts and smart hosts, and which of them are read.
+//! Tests of which account and smart host Secrets are read, and what nodes get from them.
 
 use std::sync::{Arc, Mutex};
 
@@ -53,7 +53,7 @@ fn secret_can_hold_password_and_client_secret() {
     };
     let (one, two) = ((PASSWORD, "p"), (CLIENT_SECRET, "c"));
     assert_eq!(read(&[one, two, (USERNAME, "ann")]), ["ann", "p", "c"]);
-    // One is for all, under either name.
+    // A single value serves every login, under either key.
     assert_eq!(read(&[one]), ["", "p", ""]);
     assert_eq!(read(&[two]), ["", "c", ""]);
     let fault = credential(&secret(&[(USERNAME, "ann")])).unwrap_err();
@@ -66,7 +66,7 @@ fn a_refresh_token_needs_no_client_secret() {
     assert_eq!([body.refresh_token, body.password], ["1//token", ""]);
 }
 
-/// Either would fail a write that other tenants depend on.
+/// An oversized username or credential would fail a write that other tenants depend on.
 #[test]
 fn a_secret_that_fits_no_document_or_status_is_refused() {
     let name = "a".repeat(USERNAME_CHARACTERS_MAX + 1);
@@ -91,7 +91,7 @@ fn a_secret_that_fits_no_document_or_status_is_refused() {
     assert!(credential(&secret(&[(PASSWORD, &"p".repeat(40_000))])).is_err());
 }
 
-/// An API server that has every Secret, and notes which ones it gave.
+/// Returns a mock API server that serves any Secret and records the requested names.
 fn api_server(requested: &Arc<Mutex<BTreeSet<String>>>) -> Client {
     let requested = requested.clone();
     let give = move |Path((namespace, name)): Path<(String, String)>| async move {

@@ -61,19 +61,20 @@ use push::{PushOutcome, StoredConfig};
 use quota::OverQuota;
 use tell::StatusWriter;
 
-/// All domains are judged this often, also when nothing changes.
+/// Interval at which all domains are re-evaluated when nothing changes.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Labels of namespaces are asked for at most this often.
+/// How long namespace labels are cached.
 const LABELS_TTL: Duration = Duration::from_secs(30);
-/// Pauses between looks at who has what, each with how long after a change it holds: at first nodes need a moment only.
+/// Poll intervals while waiting for nodes to acknowledge a change, as (maximum time since the
+/// change, interval). Nodes usually need only a moment.
 const POLL_INTERVALS: [(Duration, Duration); 2] = [
     (Duration::from_secs(5), Duration::from_millis(100)),
     (Duration::from_secs(60), Duration::from_secs(1)),
 ];
-/// And later.
+/// Poll interval after the last entry of `POLL_INTERVALS`.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What the queues hold, by cluster, and labels of namespaces.
+/// Cache of each cluster's stored config, and of namespace labels.
 #[derive(Default)]
 pub struct PushCache {
     known: Mutex<HashMap<String, StoredConfig>>,
@@ -82,10 +83,11 @@ pub struct PushCache {
     labels: Mutex<HashMap<String, CachedLabels>>,
 }
 
-/// Labels of a namespace, and when they were asked for.
+/// The time of a lookup and the namespace labels it returned.
 type CachedLabels = (Instant, BTreeMap<String, String>);
 
-/// Judges all domains of one cluster, writes those that count to its queue and looks who has them.
+/// Evaluates all domains of a cluster, writes the accepted ones to its queue, and checks which
+/// nodes have them.
 pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Result<Action, Error> {
     let (namespace, name) = namespace_and_name(&*cluster)?;
     if cluster.spec.paused {
@@ -108,7 +110,7 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     let labels = labels_of(&context, &cluster, namespaces).await?;
     let queue = queue_of(&context, &cluster).await?;
     let sealing_key = seal::sealing_key(&context, namespace, name).await?;
-    // Before any Secret is read: who is refused has none of theirs looked into.
+    // Evaluate domains first, so that no Secret of a rejected domain is read.
     let judged = compile::judge_domains(compile::home(&cluster), &domains, &labels);
     let accepted = compile::accepted(&domains, &judged);
     let sealed = sealed_keys(
@@ -145,7 +147,7 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         .copied()
         .filter(|key| compile::is_distributed(key))
         .collect();
-    // Of several clusters each keeps its own only by forgetting nothing of the others.
+    // The cache is shared by all clusters, so prune it only if this cluster owns every key.
     if context.index.keys.len() == keys.len() {
         seal::prune_cache(&context, &sent);
     }
@@ -236,19 +238,19 @@ fn pause(since: Duration) -> Duration {
         .map_or(SLOW_POLL_INTERVAL, |(_, pause)| *pause)
 }
 
-/// All domains that name the cluster, whatever their namespace.
+/// Returns all domains that reference the cluster, in any namespace.
 fn domains_of(index: &Index, namespace: &str, cluster: &str) -> Vec<Arc<RelayDomain>> {
     let mut found = index.domains.state();
     found.retain(|domain| {
         domain.metadata.deletion_timestamp.is_none()
             && cluster_of(domain) == (namespace.into(), cluster.into())
     });
-    // The same set gives the same documents.
+    // Sort, so that the same set always yields the same documents.
     found.sort_by_key(|domain| (domain.namespace(), domain.name_any()));
     found
 }
 
-/// The signing keys of these domains.
+/// Returns the DKIM keys of these domains.
 fn keys_of(index: &Index, domains: &[Arc<RelayDomain>]) -> Vec<Arc<DkimKey>> {
     let owners: BTreeSet<(Option<String>, String)> = domains
         .iter()
@@ -260,7 +262,7 @@ fn keys_of(index: &Index, domains: &[Arc<RelayDomain>]) -> Vec<Arc<DkimKey>> {
     keys
 }
 
-/// All accounts that name the cluster, whatever their namespace.
+/// Returns all accounts that reference the cluster, in any namespace.
 fn accounts_of(index: &Index, namespace: &str, cluster: &str) -> Vec<Arc<SubmissionAccount>> {
     let mut found = index.accounts.state();
     found.retain(|account| {
@@ -272,7 +274,7 @@ fn accounts_of(index: &Index, namespace: &str, cluster: &str) -> Vec<Arc<Submiss
     found
 }
 
-/// The delivery pools of the cluster. Those that are on their way out still deliver.
+/// Returns the cluster's delivery pools, including those being deleted, which still deliver.
 fn pools_of(index: &Index, namespace: &str, cluster: &str) -> Vec<Arc<DeliveryPool>> {
     let mut found = index.pools.state();
     found.retain(|pool| {
@@ -283,7 +285,7 @@ fn pools_of(index: &Index, namespace: &str, cluster: &str) -> Vec<Arc<DeliveryPo
     found
 }
 
-/// The keys as they are sent; `sealing_key`: what seals them.
+/// Encrypts the DKIM keys for the nodes, using the cluster's sealing key.
 async fn sealed_keys<'a>(
     context: &Context,
     sealing_key: Option<&SealingKey>,
@@ -318,18 +320,19 @@ async fn sealed_keys<'a>(
     sealed
 }
 
-/// Namespace and name of the cluster that a domain belongs to.
+/// Returns the namespace and name of a domain's cluster.
 pub fn cluster_of(domain: &RelayDomain) -> (String, String) {
     resolve_cluster_ref(&domain.spec.cluster_ref, domain.namespace())
 }
 
-/// Namespace and name of the cluster that something in a namespace names.
+/// Resolves a `clusterRef` to a namespace and name. The namespace defaults to `own`.
 pub fn resolve_cluster_ref(reference: &ClusterRef, own: Option<String>) -> (String, String) {
     let namespace = reference.namespace.clone().or(own);
     (namespace.unwrap_or_default(), reference.name.clone())
 }
 
-/// Labels of these namespaces, where the cluster chooses by them.
+/// Returns the labels of these namespaces. Empty unless the cluster admits namespaces by label
+/// selector.
 async fn labels_of(
     context: &Context,
     cluster: &RelayCluster,
@@ -367,11 +370,11 @@ async fn labels_of(
     Ok(labels)
 }
 
-/// The queue of a cluster.
+/// The identity of a cluster's queue.
 struct QueueIdentity {
     id: [u8; 16],
     id_text: String,
-    /// Of its QueuePool.
+    /// The QueuePool's name.
     name: String,
 }
 
@@ -414,7 +417,7 @@ async fn write(
     let address = names::queue_service(&queue.name, namespace);
     let client = context.queue(namespace, name, &address, &ca)?;
     let key = names::trust_domain(namespace, name);
-    // Taken out: after an error nothing is known.
+    // Remove the cached state, because it is unreliable after an error.
     let known = {
         let pushes = context.cache::<PushCache>();
         let mut known = pushes.known.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,14 +1,14 @@
-//! Who has what: the nodes' acknowledgements against the pods that should give one. Pure.
+//! Computes config rollout progress by comparing node acknowledgements with the ready pods. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::ConfigNode;
 use resource::Audience;
 
-/// Names that a text for people has of those who are waited for.
+/// Maximum number of pending pods named in a status message.
 const NAMED_MAX: usize = 3;
 
-/// The pods that are ready, by role, and what they said.
+/// The ready pods by role, and their config acknowledgements.
 #[derive(Debug, Default)]
 pub struct Nodes {
     edge: BTreeSet<String>,
@@ -16,19 +16,20 @@ pub struct Nodes {
     acks: BTreeMap<String, ConfigNode>,
 }
 
-/// How far a document is.
+/// The rollout progress of a config document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// Everybody who should have it has.
+    /// Every node that needs the document has it.
     Done,
-    /// Not everybody, with a text for people.
+    /// Some nodes lack the document. Holds a status message.
     Waits(String),
-    /// Somebody cannot use it, with a text for people.
+    /// A node cannot use the document. Holds a status message.
     Rejected(String),
 }
 
 impl Nodes {
-    /// Of the ready pods by name, and what the queue heard of nodes.
+    /// Creates the view from the ready pods' names and the acknowledgements that the queue has
+    /// received.
     pub fn new(edge: BTreeSet<String>, delivery: BTreeSet<String>, acks: Vec<ConfigNode>) -> Nodes {
         let acks = acks
             .into_iter()
@@ -41,7 +42,7 @@ impl Nodes {
         }
     }
 
-    /// Of a document that a revision brought, at the nodes that get it.
+    /// Returns the progress of a document written at `revision`, across the nodes in `audience`.
     pub fn progress(&self, key: &str, revision: u64, audience: Audience) -> Progress {
         let gets = |role| [Audience::All, role].contains(&audience);
         let delivery = self.delivery.iter().filter(|_| gets(Audience::Delivery));
@@ -49,7 +50,7 @@ impl Nodes {
         self.progress_among(delivery.chain(edge), key, revision)
     }
 
-    /// Of a document that a revision brought, at these pods.
+    /// Returns the progress of a document written at `revision`, across `pods`.
     pub fn progress_among<'a>(
         &self,
         pods: impl Iterator<Item = &'a String>,
@@ -64,7 +65,7 @@ impl Nodes {
                 missing.push(pod.as_str());
                 continue;
             };
-            // Of an older revision: what it says is of the former document.
+            // The node is on an older revision, so its rejections refer to the previous document.
             if node.acknowledged < revision {
                 missing.push(pod);
                 continue;
@@ -94,12 +95,12 @@ impl Nodes {
         }
     }
 
-    /// Ready nodes.
+    /// Returns the number of ready nodes.
     pub fn total(&self) -> usize {
         self.edge.len() + self.delivery.len()
     }
 
-    /// Those of them that have a revision.
+    /// Returns the number of ready nodes that have acknowledged `revision`.
     pub fn count_at_revision(&self, revision: u64) -> usize {
         let pods = self.edge.iter().chain(&self.delivery);
         let acks = pods.filter_map(|pod| self.acks.get(pod));

@@ -1,4 +1,4 @@
-//! Writes documents to the queue as the one writer `operator`: only what differs from what the queue holds.
+//! Writes changed config documents to the queue under the writer name `operator`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,48 +12,49 @@ use super::quota::OverQuota;
 use super::retire::{self, Retirements};
 use crate::error::Error;
 
-/// As whom the operator writes: its documents are its own, whatever `postroad apply` writes.
+/// The operator's writer name. It keeps the operator's documents separate from those of `postroad
+/// apply`.
 const WRITER: &str = "operator";
 
-/// A document as the queue holds it.
+/// Metadata of a document stored in the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredDocument {
     sha256: Bytes,
-    /// Of what it was compiled from.
+    /// The generation of the resource that the document was compiled from.
     pub generation: u64,
     audience: i32,
     revision: u64,
 }
 
-/// What the queue holds of ours.
+/// The operator's documents as stored in the queue.
 #[derive(Clone, Debug)]
 pub struct StoredConfig {
     revision: u64,
-    /// By key.
+    /// The stored documents, by key.
     pub documents: BTreeMap<String, StoredDocument>,
-    /// Of domains that are declared no more.
+    /// Deleted domains that queued mail may still need.
     pub retired: Retirements,
-    /// When something was written last.
+    /// The time of the last write.
     pub changed: Instant,
 }
 
-/// By the key of a document: a node that is too old for it.
+/// Maps a document key to a node that is too old for that document.
 pub type OutdatedNodes = BTreeMap<String, OutdatedNode>;
 
-/// What was written, and who has what.
+/// The result of a push: the stored config and the nodes' acknowledgements.
 pub struct PushOutcome {
-    /// What the queue holds now.
+    /// The documents now stored in the queue.
     pub known: StoredConfig,
-    /// Of the whole configuration.
+    /// The revision of the whole config.
     pub revision: u64,
-    /// Nodes that watch.
+    /// The nodes that watch the config.
     pub nodes: Vec<ConfigNode>,
     /// Documents with a setting that some node would ignore. Their previous versions stay.
     pub outdated: OutdatedNodes,
 }
 
 impl StoredConfig {
-    /// The revision that brought a document as it is.
+    /// Returns the revision at which a document's current version was written.
     pub fn revision_of(&self, key: &str) -> Option<u64> {
         self.documents.get(key).map(|held| held.revision)
     }
@@ -74,7 +75,8 @@ impl StoredConfig {
         }
     }
 
-    /// What has to be written so that the queue holds these documents and no others of ours, but for those that it keeps.
+    /// Computes the change that leaves the queue with exactly the `wanted` and `kept` documents of
+    /// the operator.
     fn diff(
         &self,
         wanted: &[Document],
@@ -108,7 +110,8 @@ impl StoredConfig {
         }
     }
 
-    /// `wanted` without the changes that some node would ignore, and such a node for each.
+    /// Returns `wanted` without the changes that some node would ignore, and one such node for each
+    /// omitted change.
     fn supported(
         &self,
         wanted: &[Document],
@@ -134,7 +137,7 @@ impl StoredConfig {
         (supported, outdated)
     }
 
-    /// It was written.
+    /// Records that `change` was written at `revision`.
     fn record_write(&mut self, change: &PutChange, revision: u64) {
         for key in &change.deletes {
             self.documents.remove(key);
@@ -173,11 +176,12 @@ fn to_wire(document: &Document) -> ConfigDocument {
     }
 }
 
-/// Writes what differs and asks who has what. `known` is what was held after the last time; without it the queue is asked. What
-/// is `kept` stays as the queue has it, and what waiting mail needs of domains that are declared no more stays too.
+/// Writes the changed documents and fetches the nodes' acknowledgements. `known` is the state after
+/// the previous push. Without it, the state is read from the queue. Documents in `kept` stay
+/// unchanged, as do those of deleted domains that queued mail needs.
 ///
 /// # Errors
-/// What the queue said; then nothing is known any more.
+/// Returns the queue's error. The cached state is lost in that case.
 pub async fn push(
     queue: &QueueClient,
     known: Option<StoredConfig>,
@@ -188,7 +192,7 @@ pub async fn push(
     let client = queue.config();
     let call = |error: proto::client::CallError| Error::Queue(error.to_string());
     let mut view = client.writers_and_nodes().await.map_err(call)?;
-    // Another operator wrote, or the queue is another one: what it holds is asked for.
+    // Reload the state if another operator has written or the queue was replaced.
     let known = known.filter(|known| known.revision == view.writer_revision(WRITER));
     let mut known = match known {
         Some(known) => known,
@@ -202,7 +206,7 @@ pub async fn push(
     let mut kept = kept.clone();
     let (wanted, outdated) = known.supported(wanted, &mut kept, &view);
     let (wanted, kept) = (wanted.as_slice(), &kept);
-    // A domain that is another's from now on is free before it is taken.
+    // Retired documents go first, so a domain is released before its new owner claims it.
     let all = [retained.documents.as_slice(), wanted].concat();
     let mut change = known.diff(&all, &(kept | &retained.keys), over_quota);
     if change.upserts.is_empty() && change.deletes.is_empty() {
@@ -216,14 +220,14 @@ pub async fn push(
     let mut put = client
         .put(WRITER, Some(known.revision), change.clone())
         .await;
-    // What is declared comes first.
+    // Declared documents take priority over retired ones.
     if is_too_large(&put) && !retained.documents.is_empty() {
         tracing::warn!(
             domains = retained.documents.len(),
             "the configuration has no room for domains that are declared no more: mail that waits for them follows their MX records"
         );
         change = known.diff(wanted, kept, over_quota);
-        // A part of the first may have been written.
+        // The first attempt may have been partly written, so expect no revision.
         put = client.put(WRITER, None, change.clone()).await;
     }
     let (upserts, deletes) = (change.upserts.len(), change.deletes.len());

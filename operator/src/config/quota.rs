@@ -9,9 +9,10 @@ use std::collections::{BTreeSet, HashMap};
 
 use resource::Document;
 
-/// Documents of one namespace: a quarter of the queue's capacity, or 5,000 domains with two keys.
+/// Maximum documents per namespace: a quarter of the queue's capacity, or 5,000 domains with two
+/// keys.
 const DOCUMENTS_MAX: usize = 16_384;
-/// Bytes of one namespace's documents: a quarter of the queue's capacity.
+/// Maximum total bytes of a namespace's documents: a quarter of the queue's capacity.
 const BYTES_MAX: usize = 16 << 20;
 
 /// The namespaces that declare more than their quota.
@@ -32,7 +33,7 @@ impl OverQuota {
         OverQuota(used.into_keys().map(str::to_owned).collect())
     }
 
-    /// Why the document with this key is not written, if it is not.
+    /// Returns an error message if the document's namespace is over its quota.
     pub fn refusal(&self, key: &str) -> Option<String> {
         let namespace = key.split('/').nth(1)?;
         self.0.contains(namespace).then(|| {
@@ -54,7 +55,7 @@ pub mod tests {
 
     use super::*;
 
-    /// `count` documents of a namespace, each with a body of `bytes`.
+    /// Returns `count` documents of a namespace, each with a body of `bytes` bytes.
     pub fn documents(namespace: &str, count: usize, bytes: usize) -> Vec<Document> {
         let body = Bytes::from(vec![0; bytes]);
         let document = |n: usize| Document {

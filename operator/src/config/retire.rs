@@ -1,6 +1,7 @@
-//! RelayDomains that are declared no more while mail waits. Without a route that mail would follow the domain's MX records, which may
-//! lead back to the relay, and without a key it would go unsigned. So their documents are retired first: nothing is accepted on their
-//! terms, and what waits goes its way. They are deleted when nothing waits any more that came before.
+//! Handles RelayDomains that are deleted while mail for them is queued. Without a route, that mail
+//! would follow the domain's MX records, which may lead back to the relay. Without a key, it would
+//! go unsigned. So their documents are retired first: no new mail is accepted, and queued mail is
+//! delivered as before. They are deleted once no older mail remains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,34 +18,36 @@ use super::compile::is_reservation;
 use super::push::StoredConfig;
 use crate::error::Error;
 
-/// Between two questions whether mail still needs them: the queue may have to look through all that waits.
+/// Minimum interval between checks whether mail still needs retired domains. A check may scan the
+/// whole queue.
 const CHECK_INTERVAL: Duration = Duration::from_secs(50);
-/// All documents are there within this, or nobody leads the control group.
+/// Timeout for fetching all documents. It expires only if the control group has no leader.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// What is declared does not wait for longer than this until the queue has looked through its mail.
+/// Timeout for the queue's scan of its mail, which delays config changes.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Domains that are declared no more, by the keys of their documents.
+/// Retired domains, by document key.
 #[derive(Clone, Debug, Default)]
 pub struct Retirements {
     all: BTreeMap<String, RetiredDomain>,
-    /// When the queue was asked last.
+    /// The time of the last check with the queue.
     last_check: Option<Instant>,
 }
 
-/// What the queue is to hold beside what is declared.
+/// The documents that the queue must retain in addition to the declared ones.
 #[derive(Debug, Default)]
 pub struct RetainedDocuments {
-    /// Of the domains.
+    /// The documents of retired domains.
     pub documents: Vec<Document>,
-    /// Keys of the documents of their signing keys and of their smart hosts' logins, which stay as they are.
+    /// Document keys of those domains' DKIM keys and smart host credentials, which stay unchanged.
     pub keys: BTreeSet<String>,
 }
 
-/// Retires what is declared no more, and asks whether mail still needs what was retired before.
+/// Retires domains that are no longer declared, and checks whether mail still needs those retired
+/// earlier.
 ///
 /// # Errors
-/// The queue does not say what it holds.
+/// The queue does not return its documents.
 pub async fn update_retired(
     queue: &QueueClient,
     known: &mut StoredConfig,
@@ -60,7 +63,7 @@ pub async fn update_retired(
         .collect();
     if !news.is_empty() {
         let bodies = bodies(queue).await?;
-        // No message that is in the queue came later by the one clock or the other.
+        // Use the later of the two clocks, so that no queued message is newer than this time.
         let time = queue.admin().time_ms().await.unwrap_or_default();
         let now_ms = time.max(now_ms());
         for (text, key) in news {
@@ -84,7 +87,7 @@ fn now_ms() -> u64 {
     u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default()
 }
 
-/// The domains among these documents that are declared no more.
+/// Returns the stored domains that are no longer declared.
 fn gone<'a>(
     held: impl Iterator<Item = &'a String>,
     declared: &BTreeSet<&DocumentKey>,
@@ -97,7 +100,7 @@ fn gone<'a>(
     held.filter_map(domain).collect()
 }
 
-/// The documents themselves: the queue lists them without.
+/// Fetches the document bodies, which the queue's listing omits.
 async fn bodies(queue: &QueueClient) -> Result<BTreeMap<String, Bytes>, Error> {
     let mut stream = queue.config().watch();
     let news = timeout(FETCH_TIMEOUT, stream.next()).await;
@@ -112,7 +115,7 @@ impl Retirements {
         self.all.contains_key(key)
     }
 
-    /// Forgets the domains that no mail needs any more.
+    /// Asks the queue which retired domains are still needed, and drops the rest.
     async fn drop_unneeded(&mut self, queue: &QueueClient) {
         let now_ms = now_ms();
         let recently = self
@@ -127,7 +130,7 @@ impl Retirements {
         let admin = queue.admin();
         let needed = match timeout(SCAN_TIMEOUT, admin.domains_still_needed(&former)).await {
             Ok(Ok(needed)) => needed,
-            // They stay as they are.
+            // Keep all retired domains for now.
             Ok(Err(error)) => {
                 tracing::info!(%error, "the queue does not say whether mail needs retired domains");
                 return;
@@ -146,7 +149,7 @@ impl Retirements {
         }
     }
 
-    /// Those of which every node at the edge has heard that they are gone.
+    /// Returns the domains retired long enough ago that every edge node knows of it.
     fn due(&self, now_ms: u64) -> Vec<(&String, &RetiredDomain)> {
         let has_propagated =
             |one: &RetiredDomain| now_ms >= one.since_ms.saturating_add(RETIREMENT_GRACE_MS);
@@ -156,7 +159,7 @@ impl Retirements {
             .collect()
     }
 
-    /// Their documents, and the keys that are theirs.
+    /// Returns the retired domains' documents and the keys of the documents they depend on.
     fn retained<'a>(
         &self,
         held: impl Iterator<Item = &'a String>,
@@ -235,7 +238,7 @@ mod tests {
             "RelayCluster/a/postroad",
             "RelayDomain/a/gone",
             "RelayDomain/a/gone-by",
-            // Its domain was refused, and is not any more.
+            // A name reservation for a domain that is no longer rejected.
             "RelayDomain/a/mended~held",
         ]
         .map(str::to_owned);

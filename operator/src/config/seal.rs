@@ -1,5 +1,5 @@
-//! Signing keys on their way to delivery nodes: sealed with the cluster's key. What was sealed once is kept, so that a change of
-//! one domain does not read the keys of all others.
+//! Encrypts DKIM keys for delivery nodes with the cluster's sealing key. Results are cached, so a
+//! change to one domain does not reread all other domains' keys.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -15,11 +15,11 @@ use crate::dkim_key::private_key;
 use crate::error::Error;
 use crate::{lookup, names};
 
-/// What was sealed, by namespace and name of the DkimKey.
+/// Cache of encrypted keys, by namespace and name of the DkimKey.
 #[derive(Debug, Default)]
 pub struct SealedKeys(Mutex<HashMap<String, (String, Sealed)>>);
 
-/// The key that seals for a cluster; `None`: it is not there, or its Secret holds none.
+/// Returns the cluster's newest sealing key, or `None` if the Secret is missing or holds no key.
 pub async fn sealing_key(
     context: &Context,
     namespace: &str,
@@ -35,7 +35,8 @@ pub async fn sealing_key(
     Ok(SealingKeys::new(found.collect()).newest().cloned())
 }
 
-/// Seals a key. `None`: its Secret does not hold the key whose record was looked for, and no other may sign in its place.
+/// Encrypts a DKIM key. Returns `None` if its Secret does not hold the key whose DNS record was
+/// checked, because no other key may sign in its place.
 pub async fn seal(
     context: &Context,
     with: &SealingKey,
@@ -76,7 +77,7 @@ pub async fn seal(
         return Ok(None);
     }
     let bound = SealContext::key(cluster_id, &key.spec.domain, &key.spec.selector);
-    // Whatever form the Secret has, older nodes read this one.
+    // Use a PEM form that older nodes can read, whatever the Secret's format.
     let made = with.seal(bound, private.pem().as_bytes());
     let cache = context.cache::<SealedKeys>();
     let mut sealed = cache.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -84,7 +85,7 @@ pub async fn seal(
     Ok(Some(made))
 }
 
-/// Forgets what is sent no more.
+/// Evicts cached keys that are not in `sent`.
 pub fn prune_cache(context: &Context, sent: &[&DkimKey]) {
     let cache = context.cache::<SealedKeys>();
     let mut sealed = cache.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,7 +1,7 @@
-//! Secrets that people name in what they declare: read when they changed, and not before.
+//! Reads the Secrets that resources reference, and rereads them only when they change.
 //!
-//! People's Secrets have no label of ours, so names and versions of all Secrets are followed. Contents are asked for one by one, and
-//! only of those that are named.
+//! Users' Secrets carry no operator label, so the names and versions of all Secrets are watched.
+//! Contents are fetched individually, and only for referenced Secrets.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -13,22 +13,24 @@ use kube::api::Api;
 use crate::context::Context;
 use crate::lookup;
 
-/// Bytes of a password or client secret. The longest real ones are signed tokens of about 2 KiB.
+/// Maximum size of a password or client secret, in bytes. The longest real ones are signed tokens
+/// of about 2 KiB.
 const TEXT_BYTES_MAX: usize = 8192;
 
-/// What a Secret gives.
+/// The result of reading a Secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SecretValue<T> {
-    /// What is needed.
+    /// The Secret holds a usable value.
     Good(T),
-    /// Nothing, although it may be there: why, and what it gave before, as far as that is known. What nodes have of it stays.
+    /// The Secret may exist but is unusable. Holds the error and the previous value, if known.
+    /// Nodes keep their copy.
     Unreadable(String, Option<T>),
-    /// It is not there: what nodes had of it goes.
+    /// The Secret does not exist. Nodes drop their copy.
     Gone(String),
 }
 
 impl<T> SecretValue<T> {
-    /// What nodes are to have.
+    /// Returns the value that nodes should have.
     pub fn value(&self) -> Option<&T> {
         match self {
             SecretValue::Good(value) => Some(value),
@@ -37,7 +39,7 @@ impl<T> SecretValue<T> {
         }
     }
 
-    /// What is wrong, for people.
+    /// Returns a human-readable description of the problem, if any.
     pub fn fault(&self) -> Option<&str> {
         match self {
             SecretValue::Good(_) => None,
@@ -46,20 +48,21 @@ impl<T> SecretValue<T> {
     }
 }
 
-/// What was made of a Secret, kept until it changes.
+/// A value derived from a Secret, cached until the Secret changes.
 #[derive(Clone, Debug)]
 pub struct CachedSecret<T> {
-    /// What it was made of beside the Secret's contents.
+    /// The inputs to the value other than the Secret's contents.
     inputs: String,
     /// The Secret's version.
     version: Option<String>,
-    /// The API server gave it, or said that it is not there.
+    /// Whether the API server returned the Secret or reported it as missing.
     answered: bool,
-    /// What it came to.
+    /// The derived value, or the error.
     pub found: SecretValue<T>,
 }
 
-/// What was made of Secrets, by cluster, and there by who names them. What a cluster declares no more is forgotten.
+/// Values derived from Secrets, by cluster and then by referencing resource. Entries that a cluster
+/// no longer references are dropped.
 #[derive(Debug)]
 pub struct SecretCache<T>(Mutex<HashMap<String, HashMap<String, CachedSecret<T>>>>);
 
@@ -70,30 +73,31 @@ impl<T> Default for SecretCache<T> {
 }
 
 impl<T> SecretCache<T> {
-    /// Takes out what is known for a cluster.
+    /// Removes and returns a cluster's entries.
     pub fn take(&self, cluster: &str) -> HashMap<String, CachedSecret<T>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.remove(cluster).unwrap_or_default()
     }
 
-    /// Keeps what is known for a cluster.
+    /// Stores a cluster's entries.
     pub fn store(&self, cluster: &str, known: HashMap<String, CachedSecret<T>>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.insert(cluster.to_owned(), known);
     }
 }
 
-/// A Secret that is named, and what is made of it.
+/// A request to read a Secret and derive a value from it.
 pub struct SecretRequest<'a> {
-    /// Its namespace.
+    /// The Secret's namespace.
     pub namespace: &'a str,
-    /// Its name.
+    /// The Secret's name.
     pub secret: &'a str,
-    /// With another text here the former result is of no use.
+    /// Other inputs to the derived value. A change here invalidates the cached result.
     pub inputs: String,
 }
 
-/// Gives what was made of a Secret before, or reads it and makes it anew. `make` may take milliseconds of CPU.
+/// Returns the cached value if it is current. Otherwise reads the Secret and derives the value
+/// again. `make` may use milliseconds of CPU.
 pub async fn made<T: Clone + Send + 'static>(
     context: &Context,
     former: Option<CachedSecret<T>>,
@@ -141,10 +145,11 @@ pub async fn made<T: Clone + Send + 'static>(
     }
 }
 
-/// The text under a key of a Secret, without the ends of lines that editors and shells leave around it.
+/// Returns the text under a key of a Secret, without the surrounding line breaks that editors and
+/// shells add.
 ///
 /// # Errors
-/// What is wrong with it, for people; the text itself is not quoted.
+/// Returns a description of the problem that does not quote the text.
 pub fn text(secret: &Secret, key: &str) -> Result<Option<String>, String> {
     let data = secret.data.as_ref();
     let Some(bytes) = data.and_then(|data| data.get(key)) else {

@@ -1,4 +1,4 @@
-//! EventSinks: which are accepted, their documents, and their status.
+//! Admission, config documents and status of EventSinks.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,18 +25,19 @@ const IN_EFFECT: &str = "in effect at every ready delivery node";
 const NO_SEAL: &str =
     "the RelayCluster has no sealing key or no queue yet; see its condition ConfigSynced";
 
-/// The sealed Secrets of sinks, kept until they change.
+/// The encrypted Secrets of EventSinks, cached until they change.
 #[derive(Default)]
 struct SinkSecretCache(SecretCache<Document>);
 
-/// What became of a sink.
+/// The outcome of compiling an EventSink.
 pub struct Verdict {
     sink: Arc<EventSink>,
-    /// What its Secret gave, or why the sink is refused.
+    /// The result of reading its Secret, or why the EventSink was rejected.
     secret: Result<SecretValue<Document>, (Reason, String)>,
 }
 
-/// The sinks that name a cluster, oldest first: a new one must not push an old one over the limit.
+/// Returns the EventSinks that reference a cluster, oldest first, so that a new one cannot push an
+/// old one over the limit.
 pub fn declared(context: &Context, namespace: &str, cluster: &str) -> Vec<Arc<EventSink>> {
     let mut found = context.index.sinks.state();
     found.retain(|sink| {
@@ -53,7 +54,7 @@ pub fn declared(context: &Context, namespace: &str, cluster: &str) -> Vec<Arc<Ev
     found
 }
 
-/// Adds the documents of accepted sinks. The Secret of a refused sink is not read.
+/// Adds the documents of accepted EventSinks. The Secret of a rejected one is not read.
 pub async fn add(
     context: &Context,
     reader: &SecretReader<'_>,
@@ -121,7 +122,7 @@ fn judge(
     document.map_err(|faults| (Reason::Invalid, compile::join_faults(&faults)))
 }
 
-/// `None`: there is nothing to seal with.
+/// Reads and encrypts an EventSink's Secret. Returns `None` if there is no sealing key or no queue.
 async fn seal(
     context: &Context,
     reader: &SecretReader<'_>,
@@ -146,7 +147,8 @@ async fn seal(
     Some(made(context, former, wanted, make).await)
 }
 
-/// Writes a sink's status, and returns whether nodes are waited for. `sent` tells how far a document is.
+/// Writes an EventSink's status and returns whether any nodes are pending. `sent` returns a
+/// document's rollout state.
 pub async fn write_status(
     context: &Context,
     verdict: &Verdict,

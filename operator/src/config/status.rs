@@ -1,5 +1,5 @@
-//! What people are told: of each domain whether it counts and whether the nodes have it, of each signing key the latter, of the
-//! cluster how far all of it is. Written only when it says something new.
+//! Writes resource status: whether each domain is accepted and on the nodes, whether each DKIM key
+//! is on the nodes, and the cluster's overall progress. Unchanged status is not written.
 
 use jiff::Timestamp;
 use kube::ResourceExt;
@@ -18,30 +18,31 @@ use crate::error::Error;
 use crate::namespace_and_name;
 use crate::ssa::{self, Controller};
 
-/// What a RelayDomain's status speaks of, as far as this controller writes it.
+/// The RelayDomain conditions that this controller writes.
 const DOMAIN_CONDITIONS: [&str; 3] = ["Ready", "Accepted", "Programmed"];
-/// What a SubmissionAccount's status speaks of.
+/// The conditions of a SubmissionAccount.
 const ACCOUNT_CONDITIONS: [&str; 3] = ["Ready", "Accepted", "Programmed"];
-/// What the status of a RelayDomain or a DeliveryPool speaks of while it names Secrets.
+/// The condition that a RelayDomain or DeliveryPool has while it references Secrets.
 const CREDENTIALS: &str = "CredentialsReady";
-/// What a DkimKey's status speaks of, as far as this controller writes it.
+/// The DkimKey conditions that this controller writes.
 const KEY_CONDITIONS: [&str; 1] = ["Programmed"];
-/// What a pool's status speaks of, as far as this controller writes it.
+/// The pool conditions that this controller writes.
 const POOL_CONDITIONS: [&str; 1] = ["Programmed"];
-/// What a RelayCluster's status speaks of, as far as this controller writes it.
+/// The RelayCluster conditions that this controller writes.
 const CLUSTER_CONDITIONS: [&str; 2] = ["ConfigSynced", "Programmed"];
 
-/// A document at the nodes.
+/// The rollout state of a config document.
 #[derive(Clone, Debug)]
 pub struct DocumentRollout {
-    /// That brought it.
+    /// The revision at which the document was written.
     pub revision: u64,
-    /// How far it is.
+    /// Whether the nodes have the document.
     pub progress: Progress,
 }
 
 impl DocumentRollout {
-    /// A document whose present version the queue does not hold. No change has the revision 0.
+    /// Returns the state of a document whose current version is not in the queue. No real change
+    /// has revision 0.
     pub fn not_written(progress: Progress) -> DocumentRollout {
         DocumentRollout {
             revision: 0,
@@ -50,11 +51,11 @@ impl DocumentRollout {
     }
 }
 
-/// What holds of the Secrets with logins and CA bundles; `None`: none is named.
+/// Whether a resource's login and CA Secrets are usable. `None` if it references none.
 pub type SecretsStatus = Option<Result<(), String>>;
 
-/// Writes what became of a domain; says whether nodes are waited for. `sent`: `Err` says why nothing could be written to the
-/// queue.
+/// Writes a domain's status and returns whether any nodes are pending. An inner `Err` in `verdict`
+/// says why nothing could be written to the queue.
 pub async fn write_domain_status(
     context: &Context,
     domain: &RelayDomain,
@@ -88,7 +89,8 @@ pub async fn write_domain_status(
             let (reason, text) = (reason(refusal), refusal.to_string());
             let mut old = before.conditions.iter();
             if !old.any(|old| old.type_ == "Accepted" && has_message(old, &text)) {
-                // By its own reason: of two events with the same one within minutes only the first one's text is kept.
+                // Use the specific reason: of two events with the same reason within minutes, only
+                // the first one's text is kept.
                 context.warn(domain, &reason.text(), text.clone()).await;
             }
             conditions.set("Accepted", false, reason, text.clone());
@@ -118,7 +120,8 @@ pub async fn write_domain_status(
 const IN_EFFECT: &str = "in effect at every ready edge and delivery node";
 const AT_EDGES: &str = "in effect at every ready edge node";
 
-/// Says how far a document is. Gives the revision that brought it, and whether nodes are waited for.
+/// Sets `Programmed` from a document's rollout state. Returns the programmed revision and whether
+/// any nodes are pending.
 pub fn set_programmed(
     conditions: &mut Conditions<'_>,
     before: &[Condition],
@@ -131,7 +134,8 @@ pub fn set_programmed(
         .is_some_and(|_| is_true(before, "Programmed"));
     let (mut revision, mut waits) = (revision, false);
     match sent {
-        // Written once a generation: a node that comes later is ready when it has everything.
+        // Set once per generation. A node that joins later becomes ready only when it has the whole
+        // config.
         Ok(sent) if was_programmed && revision == i64::try_from(sent.revision).ok() => {
             conditions.set("Programmed", true, Reason::AsDeclared, done);
         }
@@ -166,12 +170,13 @@ fn set_credentials_ready(conditions: &mut Conditions<'_>, secrets: &SecretsStatu
     }
 }
 
-/// These conditions, and the one that is there only while Secrets are named.
+/// Returns `types` plus the condition that exists only while Secrets are referenced.
 fn with_secrets<const N: usize>(types: &[&'static str; N]) -> Vec<&'static str> {
     types.iter().copied().chain([CREDENTIALS]).collect()
 }
 
-/// Ready: accepted, in effect, and signed where mail would else wait.
+/// Sets a domain's `Ready`. The domain must be accepted and in effect, and have a signing key if
+/// its mail would otherwise be deferred.
 fn set_domain_ready(domain: &RelayDomain, before: &[Condition], conditions: &mut Conditions<'_>) {
     let outbound = domain.spec.outbound.as_ref();
     let defers =
@@ -199,7 +204,8 @@ fn set_domain_ready(domain: &RelayDomain, before: &[Condition], conditions: &mut
     }
 }
 
-/// Writes what became of an account; says whether nodes are waited for. `sent`: how far its document is, `None` while there is none.
+/// Writes an account's status and returns whether any nodes are pending. `sent` is its document's
+/// rollout state, or `None` if it has no document.
 pub async fn write_account_status(
     context: &Context,
     account: &SubmissionAccount,
@@ -217,7 +223,7 @@ pub async fn write_account_status(
             let (old, known) = (&before.conditions, before.programmed_revision);
             (revision, waits) = set_programmed(&mut conditions, old, known, sent, AT_EDGES);
         }
-        // Its Secret was never read, so there is nothing to send.
+        // The account's Secret has never been read, so there is nothing to send.
         (None, None) => {
             conditions.set("Accepted", true, Reason::AsDeclared, text);
             let none = "no edge node has the account yet";
@@ -266,7 +272,7 @@ fn set_account_ready(state: AccountState, verdict: &Verdict, conditions: &mut Co
     conditions.set("Ready", reason == Reason::AsDeclared, reason, text);
 }
 
-/// Writes whether delivery nodes have a signing key; says whether they are waited for.
+/// Writes whether delivery nodes have a DKIM key, and returns whether any are pending.
 pub async fn write_key_status(
     context: &Context,
     key: &DkimKey,
@@ -308,7 +314,7 @@ pub async fn write_key_status(
             }
             revision = i64::try_from(sent.revision).ok();
         }
-        // It stays as it was until the queue answers.
+        // Keep the previous status until the queue responds.
         Some(Err(_)) => return Ok(true),
     }
     let status = json!({
@@ -323,7 +329,7 @@ pub async fn write_key_status(
     Ok(waits)
 }
 
-/// Writes how far the cluster's configuration is.
+/// Writes the rollout status of the cluster's config.
 pub async fn write_cluster_status(
     context: &Context,
     cluster: &RelayCluster,
@@ -373,7 +379,8 @@ pub async fn write_cluster_status(
     write(context, cluster, current, status).await
 }
 
-/// Writes whether the nodes of an edge or delivery pool have what is declared of their cluster, and the logins at its smart hosts.
+/// Writes whether an edge or delivery pool's nodes have the cluster's config, and whether its smart
+/// host credentials are usable.
 pub async fn write_pool_status<K>(
     context: &Context,
     pool: &K,
@@ -387,7 +394,7 @@ where
         + serde::de::DeserializeOwned
         + std::fmt::Debug,
 {
-    // It is the cluster's configuration that they have: it says nothing of what the pool itself declares since.
+    // Set no generation: this describes the cluster's config, not the pool's own spec.
     let mut conditions = Conditions::new(before, None, Timestamp::now());
     let waits = matches!(progress, Progress::Waits(_));
     match progress {
@@ -405,7 +412,7 @@ where
     Ok(waits)
 }
 
-/// Writes this controller's part of a status, if it says anything new.
+/// Writes this controller's part of a status if it has changed.
 pub async fn write<K>(
     context: &Context,
     object: &K,

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The reason of `Ready` for an account that was in effect at revision 5 of generation 1.
+/// Returns the reason of `Ready` for an account that was in effect at revision 5 of generation 1.
 fn ready(state: AccountState, generation: i64, sent: Result<DocumentRollout, String>) -> String {
     let mut before = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
     before.set("Programmed", true, Reason::AsDeclared, AT_EDGES);

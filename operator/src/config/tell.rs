@@ -1,4 +1,4 @@
-//! Who is told how far everything is: domains, signing keys, accounts, pools and the cluster itself.
+//! Writes the config rollout status of domains, DKIM keys, accounts, pools and the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,10 +33,11 @@ use crate::pool::refusal::Refusal;
 use crate::queue_pool::is_ready;
 use crate::queue_pool::leftover::extra_pool_name;
 
-/// Statuses that are written at once. The API server gives each client a fair share and lets the rest wait.
+/// Maximum concurrent status writes. The API server gives each client a fair share and queues the
+/// rest.
 const MAX_CONCURRENT_WRITES: usize = 16;
 
-/// What is said while signing keys stay at the nodes as they are.
+/// Returns the status message for a missing sealing key.
 fn no_sealing_key(cluster: &str) -> String {
     format!(
         "there is no Secret {} with a key of {SEALING_KEY_BYTES} octets, so signing keys and passwords stay at the nodes as they are, and \
@@ -45,7 +46,7 @@ fn no_sealing_key(cluster: &str) -> String {
     )
 }
 
-/// The pods of a role that are ready and have this queue, by name, and the pool that each is of.
+/// Returns the ready pods of a role that use this queue, with the pool of each.
 async fn ready_pods(
     context: &Context,
     cluster: &RelayCluster,
@@ -63,7 +64,7 @@ async fn ready_pods(
         .list(&ListParams::default().labels(&selected))
         .await?
         .items;
-    // Others hear of another queue's configuration.
+    // Other pods get their config from a different queue.
     let address = names::queue_service(queue, namespace);
     let uses_queue = |pod: &Pod| pod.spec.as_ref().and_then(build::queue_of) == Some(&*address);
     let ready = pods.iter().filter(|pod| {
@@ -73,7 +74,7 @@ async fn ready_pods(
     Ok(ready.map(|pod| (pod.name_any(), pool(pod))).collect())
 }
 
-/// Writes statuses, several at once: each waits for the API server. Says whether to look again soon.
+/// Runs status writes concurrently and returns whether to reconcile again soon.
 ///
 /// A failed write does not stop the others. They belong to other tenants, whose DKIM keys do not
 /// sign until their status is written.
@@ -113,37 +114,37 @@ fn changed(written: Option<&[Document]>, wanted: &[Document]) -> BTreeSet<String
         .collect()
 }
 
-/// Ready pods by name, with their pools.
+/// Maps the name of each ready pod to its pool.
 type Pods = BTreeMap<String, String>;
 
-/// Everything that has a status to be written.
+/// Writes the status of all resources of a cluster.
 pub struct StatusWriter<'a> {
-    /// What every controller has.
+    /// The shared controller context.
     pub context: &'a Context,
     /// The cluster.
     pub cluster: &'a RelayCluster,
-    /// Its domains.
+    /// The cluster's domains.
     pub domains: &'a [&'a RelayDomain],
-    /// Their signing keys.
+    /// The domains' DKIM keys.
     pub keys: &'a [&'a DkimKey],
-    /// Its accounts.
+    /// The cluster's accounts.
     pub accounts: &'a [&'a SubmissionAccount],
-    /// What smart hosts are logged in to with.
+    /// Smart host credentials.
     pub credentials: &'a Credentials,
-    /// What is trusted for next hops.
+    /// CA bundles for verifying next hops.
     pub ca_bundles: &'a CaBundles,
-    /// Its EventSinks.
+    /// The outcome for each EventSink.
     pub sinks: &'a [sinks::Verdict],
-    /// What became of all of them.
+    /// The compiled config and the outcome for each resource.
     pub compiled: &'a Compiled,
     /// Namespaces whose changes are not written.
     pub over_quota: &'a OverQuota,
-    /// The QueuePool that it is written to.
+    /// The name of the QueuePool that the config is written to.
     pub queue: &'a str,
 }
 
 impl StatusWriter<'_> {
-    /// Tells all of them how far they are; says whether nodes are waited for.
+    /// Writes all statuses after a successful push. Returns whether any nodes are pending.
     pub async fn write_pushed(
         &self,
         pushed: &PushOutcome,
@@ -167,7 +168,7 @@ impl StatusWriter<'_> {
         let mut waits = self.domains(|key| sent(key, Audience::All)).await;
         waits |= self
             .accounts(|key| {
-                // Of one whose Secret was never read nobody has anything.
+                // No node has an account whose Secret has never been read.
                 sent(key, Audience::Edge).ok().map(Ok)
             })
             .await;
@@ -182,7 +183,8 @@ impl StatusWriter<'_> {
         waits |= write_concurrently(of_keys.collect()).await;
         let (namespace, name) = namespace_and_name(self.cluster)?;
         let key = format!("RelayCluster/{namespace}/{name}");
-        // While a domain is on its way, which takes milliseconds, pools have no news.
+        // Skip pools while a domain is rolling out. That takes milliseconds and does not change
+        // their status.
         if let Some(revision) = pushed.known.revision_of(&key)
             && (!waits || pushed.known.changed.elapsed() > POLL_INTERVALS[0].0)
         {
@@ -216,7 +218,8 @@ impl StatusWriter<'_> {
         Ok(waits || self.compiled.lacks_sealing_key)
     }
 
-    /// Tells each pool whether its nodes have the cluster's document; says whether nodes are waited for.
+    /// Writes whether each pool's nodes have the cluster's document. Returns whether any nodes are
+    /// pending.
     async fn pools(
         &self,
         view: &ConfigView,
@@ -256,7 +259,7 @@ impl StatusWriter<'_> {
         Ok(waits)
     }
 
-    /// Tells every domain what was answered, or how far its document is; says whether nodes are waited for.
+    /// Writes each domain's rejection or rollout progress. Returns whether any nodes are pending.
     async fn domains(&self, sent: impl Fn(&str) -> Result<DocumentRollout, String>) -> bool {
         let domains = self.domains.iter().zip(&self.compiled.verdicts);
         let domains = domains.map(|(domain, verdict)| {
@@ -271,7 +274,7 @@ impl StatusWriter<'_> {
         write_concurrently(domains.collect()).await
     }
 
-    /// Tells every sink the same.
+    /// Writes each EventSink's status. Returns whether any nodes are pending.
     async fn sinks(&self, sent: impl Fn(&str) -> Result<DocumentRollout, String>) -> bool {
         let mut writes = Vec::new();
         for verdict in self.sinks {
@@ -280,7 +283,7 @@ impl StatusWriter<'_> {
         write_concurrently(writes).await
     }
 
-    /// Tells every account the same.
+    /// Writes each account's status. Returns whether any nodes are pending.
     async fn accounts(
         &self,
         sent: impl Fn(&str) -> Option<Result<DocumentRollout, String>>,
@@ -295,7 +298,8 @@ impl StatusWriter<'_> {
         write_concurrently(accounts.collect()).await
     }
 
-    /// What is wrong with the Secrets of these logins and CA bundles; `None`: there are none.
+    /// Collects the errors of these login and CA Secrets. Returns `None` if no Secret is
+    /// referenced.
     fn secrets<'b>(
         &self,
         named: impl Iterator<Item = NamedLogin<'b>>,
@@ -307,7 +311,7 @@ impl StatusWriter<'_> {
         }
         let fault = |(namespace, auth): NamedLogin<'_>| {
             let name = (namespace.to_owned(), auth.secret().to_owned());
-            // A pool may name one since it was looked at.
+            // A pool may have added the reference after the Secrets were read.
             let found = self.credentials.get(&name)?;
             found.fault().map(str::to_owned)
         };
@@ -321,7 +325,8 @@ impl StatusWriter<'_> {
         })
     }
 
-    /// The queue does not take it, and this is why. `written` are the documents that it took last.
+    /// Writes the statuses after a push failed with the error `text`. `written` holds the documents
+    /// of the last successful push.
     pub async fn write_push_failed(
         &self,
         text: &str,

@@ -1,6 +1,7 @@
-//! Makes private keys, and what holds them: a Secret, then its DkimKey. Secrets outlive their RelayDomain: one that is declared
-//! again finds its keys. A Secret whose DkimKey is missing under the RelayDomain that it was made for is left over: a person
-//! deleted the key, or the operator died between the two, and then nobody saw it.
+//! Generates private keys and stores each in a Secret, then creates its DkimKey. Secrets outlive
+//! their RelayDomain, so a recreated domain finds its keys. A Secret without a DkimKey under its
+//! original RelayDomain is an orphan: either a user deleted the key, or the operator crashed
+//! between the two writes and the key was never shown.
 
 use k8s_openapi::api::core::v1::Secret;
 use keys::PrivateKey;
@@ -16,27 +17,28 @@ use crate::error::Error;
 use crate::ssa;
 use crate::{lookup, names};
 
-/// What a DkimKey is made for.
+/// The domain that DKIM keys are created for.
 pub struct KeyOwner<'a> {
     /// The RelayDomain.
     pub domain: &'a RelayDomain,
-    /// Its namespace.
+    /// The RelayDomain's namespace.
     pub namespace: &'a str,
-    /// Its name.
+    /// The RelayDomain's name.
     pub name: &'a str,
-    /// What becomes of the cluster's keys.
+    /// The cluster's deletion policy for keys.
     pub deletion: Retention,
 }
 
-/// A new private key.
+/// Generates a private key.
 ///
 /// # Errors
-/// The library made none, for which there is no reason but a broken random source.
+/// Fails only if the random source is broken.
 pub fn generate(algorithm: DkimAlgorithm) -> Result<PrivateKey, Error> {
     resource::dkim::generate(algorithm).map_err(|error| Error::Internal(error.to_string()))
 }
 
-/// Makes a key with this selector, and what holds it; or says what stands in the way.
+/// Generates a key with this selector, and creates its Secret and DkimKey. The inner error
+/// describes a name conflict.
 pub async fn create_key(
     context: &Context,
     key_owner: &KeyOwner<'_>,
@@ -54,7 +56,7 @@ pub async fn create_key(
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
     match secrets.create(&PostParams::default(), &secret).await {
         Ok(_) => {}
-        // It was made before, and is the key that counts.
+        // The Secret already exists, and its key is the one to use.
         Err(kube::Error::Api(status)) if status.code == 409 => {}
         Err(error) => return Err(error.into()),
     }
@@ -67,7 +69,7 @@ pub async fn create_key(
     Ok(made)
 }
 
-/// Makes the DkimKey of a key of a person's own, or says what stands in the way.
+/// Creates the DkimKey for a user-provided key. The inner error describes a name conflict.
 pub async fn import(
     context: &Context,
     key_owner: &KeyOwner<'_>,
@@ -79,14 +81,15 @@ pub async fn import(
     create(context, key_owner, &object).await
 }
 
-/// Secrets with keys of the domain that have no DkimKey get one. Says whether there were any. One that had a DkimKey under this
-/// very RelayDomain lost it to a person, who meant the key: it goes too.
+/// Creates a DkimKey for each of the domain's key Secrets that lacks one, and returns whether there
+/// were any. If the Secret had a DkimKey under this same RelayDomain, a user deleted the key, so
+/// the Secret is deleted too.
 pub async fn adopt(
     context: &Context,
     key_owner: &KeyOwner<'_>,
     keys: &[DkimKey],
 ) -> Result<bool, Error> {
-    // Its DkimKeys may go first, and its Secrets stay.
+    // During deletion, the DkimKeys may be removed first while the Secrets must stay.
     if key_owner.domain.metadata.deletion_timestamp.is_some() {
         return Ok(false);
     }
@@ -112,7 +115,8 @@ pub async fn adopt(
         }
         let owner = key_owner.domain.uid();
         if owner.is_some() && annotations.get(names::KEY_OWNER) == owner.as_ref() {
-            // A private key does not come back, and a list may be old or lack one: the DkimKey is asked for by name.
+            // Deleting a private key is irreversible and a list may be stale or incomplete, so
+            // fetch the DkimKey by name.
             let there = lookup::get(&objects, &object_name(key_owner, selector)).await?;
             if there.is_some_and(|key| key.spec.secret_name == name) {
                 continue;
@@ -147,18 +151,18 @@ pub async fn adopt(
     Ok(found)
 }
 
-/// The public half of what a Secret holds.
+/// Returns the public key for a Secret's private key.
 ///
 /// # Errors
-/// What is wrong with it, for people.
+/// Returns a human-readable description of the problem.
 pub fn public_key(secret: &Secret) -> Result<PublicKey, String> {
     PublicKey::from_private(&private_key(secret)?).map_err(describe_key_fault)
 }
 
-/// What a Secret holds.
+/// Returns a Secret's private key.
 ///
 /// # Errors
-/// What is wrong with it, for people.
+/// Returns a human-readable description of the problem.
 pub fn private_key(secret: &Secret) -> Result<PrivateKey, String> {
     let data = secret.data.as_ref();
     let bytes = data
@@ -167,7 +171,7 @@ pub fn private_key(secret: &Secret) -> Result<PrivateKey, String> {
     keys::private_key(&bytes.0).map_err(describe_key_fault)
 }
 
-/// A fault of a Secret's key, as status and events say it.
+/// Formats a key error for status messages and events.
 fn describe_key_fault(fault: keys::KeyError) -> String {
     format!("its `{}` {fault}", names::PRIVATE_KEY)
 }
@@ -220,8 +224,8 @@ fn key(
     })
 }
 
-/// Names are made of two names, and `a` with the selector `b-c` has that of `a-b` with `c`: what is another domain's is not
-/// touched, and that is said. Looked at before a key is made, so that none is left over.
+/// Checks that no other domain uses this object name. Domain `a` with selector `b-c` has the same
+/// name as `a-b` with `c`. Runs before a key is generated, so that none is orphaned.
 async fn check_name_available(
     context: &Context,
     key_owner: &KeyOwner<'_>,
@@ -241,7 +245,7 @@ async fn check_name_available(
     }))
 }
 
-/// Whether a Secret has the key of this domain with this selector.
+/// Checks that a Secret holds the key for this domain and selector.
 fn check_secret_owner(secret: &Secret, domain: &RelayDomain, selector: &str) -> Result<(), String> {
     let annotations = secret.annotations();
     let of = (
@@ -259,7 +263,7 @@ fn check_secret_owner(secret: &Secret, domain: &RelayDomain, selector: &str) -> 
     }
 }
 
-/// Creates a DkimKey, unless its name is another domain's.
+/// Creates a DkimKey, unless another domain uses its name.
 async fn create(
     context: &Context,
     key_owner: &KeyOwner<'_>,
@@ -270,7 +274,7 @@ async fn create(
     object["kind"] = json!("DkimKey");
     let object: DkimKey = serde_json::from_value(object)?;
     let keys: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
-    // Created once and never stated again: `revoked` is a person's.
+    // Create once and never reapply, because `revoked` belongs to the user.
     match keys.create(&PostParams::default(), &object).await {
         Ok(_) => Ok(Ok(())),
         Err(kube::Error::Api(status)) if status.code == 409 => {
@@ -282,7 +286,7 @@ async fn create(
     }
 }
 
-/// Whether a DkimKey is one of this RelayDomain's.
+/// Checks that a DkimKey belongs to this RelayDomain.
 fn check_key_owner(key: &DkimKey, domain: &str) -> Result<(), String> {
     let (name, owner) = (key.name_any(), &key.spec.domain_ref.name);
     match owner == domain {
@@ -317,7 +321,7 @@ mod tests {
         );
     }
 
-    /// It outlived its RelayDomain, whose name and selector make the same name.
+    /// The Secret outlived another RelayDomain whose name and selector yield the same object name.
     #[test]
     fn another_domains_key_is_not_taken_for_ones_own() {
         let domain: RelayDomain = serde_json::from_value(json!({

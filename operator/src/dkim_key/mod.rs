@@ -34,14 +34,14 @@ use key_lifecycle::DesiredKeys;
 use keymaker::KeyOwner;
 use observe::ObservedKeys;
 
-/// What waits for another controller, or for a person, looks again so soon.
+/// Requeue interval while waiting for another controller or a user.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
-/// Nothing is to be done with the domain's keys.
+/// Requeue interval when the domain's keys need no action.
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);
-/// The clock of a test runs at most so much faster: a year in six minutes.
+/// Maximum speedup of the test clock: a year in six minutes.
 const DIVISOR_MAX: u32 = 86_400;
 
-/// Brings all keys of one domain a step on; says when to look again.
+/// Advances all keys of a domain by one step and returns the requeue delay.
 pub async fn reconcile_keys(
     context: &Context,
     domain: &RelayDomain,
@@ -89,10 +89,10 @@ pub async fn reconcile_keys(
     Ok(pause)
 }
 
-/// What the domain asks for.
+/// Returns the domain's desired DKIM configuration.
 fn wish(domain: &RelayDomain, test_clock: bool) -> DesiredKeys<'_> {
     let annotations = domain.annotations();
-    // No key signs for every domain.
+    // The catch-all domain `*` cannot have a DKIM key.
     let outbound = domain.spec.outbound.as_ref();
     let outbound = outbound.filter(|_| domain.spec.domain != resource::EVERY_DOMAIN);
     let divisor = annotations
@@ -107,7 +107,7 @@ fn wish(domain: &RelayDomain, test_clock: bool) -> DesiredKeys<'_> {
     }
 }
 
-/// Makes, takes over and imports; says whether anything changed.
+/// Generates, adopts and imports missing keys. Returns whether anything changed.
 async fn ensure_keys(
     context: &Context,
     order: &KeyOwner<'_>,
@@ -132,7 +132,7 @@ async fn ensure_keys(
             match there.map(|key| (key.spec.source, key.spec.secret_name == wanted.secret_name)) {
                 None => {}
                 Some((KeySource::Imported, true)) => continue,
-                // Another Secret is another key: it begins anew.
+                // A different Secret is a different key, so start over.
                 Some((KeySource::Imported, false)) => {
                     status::delete_key(context, order, &wanted.selector).await?;
                 }
@@ -163,7 +163,8 @@ async fn ensure_keys(
     for algorithm in key_lifecycle::algorithms_to_generate(wish, &keys, now) {
         let day = now.strftime("%Y%m%d").to_string();
         let taken = |selector: &str| keys.iter().any(|key| key.selector == selector);
-        // Records of a wildcard stand beside those of the domain that it is below.
+        // A wildcard's records share a zone with those of its parent domain, so they need a
+        // different prefix.
         let prefix = match order.domain.spec.domain.starts_with('*') {
             true => format!("{}w", dkim.selector_prefix),
             false => dkim.selector_prefix.clone(),

@@ -1,4 +1,4 @@
-//! All keys of a domain as they are now: what was written of them, what their Secrets hold, what the DNS says.
+//! Collects the current state of a domain's keys from their status, their Secrets and DNS.
 
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -19,32 +19,32 @@ use crate::error::Error;
 use crate::{lookup, names};
 use key_lifecycle::{self, DesiredKeys, Key, KeyState, RecordStatus};
 
-/// The keys of a domain.
+/// The observed DKIM keys of a domain.
 #[derive(Default)]
 pub struct ObservedKeys {
-    /// Each of them.
+    /// The keys, oldest first.
     pub keys: Vec<ObservedKey>,
-    /// What is wrong with keys that are declared and cannot be used, for people.
+    /// Human-readable errors for declared keys that cannot be used.
     pub problems: Vec<String>,
 }
 
-/// A key.
+/// One observed DKIM key.
 pub struct ObservedKey {
-    /// Its object.
+    /// The DkimKey resource.
     pub object: DkimKey,
-    /// Its Secret.
+    /// The key's Secret, if it exists.
     pub secret: Option<Secret>,
-    /// Its public half, or what is wrong with its Secret.
+    /// The public key, or why the Secret is unusable.
     pub public: Result<PublicKey, String>,
-    /// What the DNS says.
+    /// The result of the DNS check.
     pub dns_check: RecordCheck,
-    /// As the life of keys takes it.
+    /// The input to the key lifecycle state machine.
     pub key: Key,
-    /// Its object went with this look.
+    /// Whether this reconcile deleted the DkimKey.
     pub gone: bool,
 }
 
-/// Looks at all keys of the domain.
+/// Observes all keys of the domain.
 pub async fn observe(
     context: &Context,
     order: &KeyOwner<'_>,
@@ -55,7 +55,7 @@ pub async fn observe(
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), order.namespace);
     let mut keys = Vec::new();
     for object in objects(context, order).await? {
-        // Labels are for finding; whose a key is says its spec.
+        // Labels only help to find keys. The spec determines the owner.
         if object.metadata.deletion_timestamp.is_some()
             || object.spec.domain_ref.name != order.name
             || object.spec.domain != order.domain.spec.domain
@@ -65,7 +65,7 @@ pub async fn observe(
         let secret = lookup::get(&secrets, &object.spec.secret_name).await?;
         keys.push(one(object, secret));
     }
-    // The oldest first, so that what is told of them has an order.
+    // Sort oldest first, so that the status has a stable order.
     keys.sort_by(|a, b| (a.key.created, &a.key.selector).cmp(&(b.key.created, &b.key.selector)));
     let check = cluster.spec.dns.key_check;
     let looks = keys
@@ -84,8 +84,8 @@ pub async fn observe(
     })
 }
 
-/// The DkimKeys that may be the domain's: a list by label has those that were made just now, and those that lost the label are
-/// asked for by name.
+/// Returns the DkimKeys that may belong to the domain. Listing by label includes newly created
+/// keys. Keys that lost the label are fetched by name.
 async fn objects(context: &Context, order: &KeyOwner<'_>) -> Result<Vec<DkimKey>, Error> {
     let api: Api<DkimKey> = Api::namespaced(context.client.clone(), order.namespace);
     let selected = ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN, order.name));
@@ -97,8 +97,8 @@ async fn objects(context: &Context, order: &KeyOwner<'_>) -> Result<Vec<DkimKey>
     Ok(found)
 }
 
-/// Names of a domain's DkimKeys that a list by label does not have: who may change them may take their label away, and one that
-/// nobody sees would be taken for deleted and its private key deleted after it.
+/// Returns the names of a domain's DkimKeys that a list by label missed. Users can remove the
+/// label. A missed key would be treated as deleted, and its private key would be deleted too.
 fn unlabelled(
     known: &Store<DkimKey>,
     namespace: &str,
@@ -113,7 +113,7 @@ fn unlabelled(
     names
 }
 
-/// The public half of a key of a person's own, or what is wrong with its Secret.
+/// Returns the public key of a user-provided key, or why its Secret is unusable.
 pub async fn imported(
     context: &Context,
     namespace: &str,
@@ -132,7 +132,7 @@ fn one(object: DkimKey, secret: Option<Secret>) -> ObservedKey {
         Some(secret) => keymaker::public_key(secret),
         None => Err("it is not there".into()),
     };
-    // A Secret whose key is of another algorithm than it was is another key.
+    // A Secret whose algorithm has changed holds a different key.
     let public = public.and_then(|public| match public.algorithm == object.spec.algorithm {
         true => Ok(public),
         false => Err(format!("it holds a key of {:?}", public.algorithm)),
@@ -180,14 +180,15 @@ fn one(object: DkimKey, secret: Option<Secret>) -> ObservedKey {
     }
 }
 
-/// It is the key whose record people were told of, if they were told of any.
+/// Returns whether `public` matches the record in the status, or the status has no record.
 fn is_recorded(status: &DkimKeyStatus, public: &PublicKey) -> bool {
     let record = status.record.as_ref();
     record.is_none_or(|record| record.value == public.record())
 }
 
-/// The Secret holds another key than it did. One that was to sign begins anew: its record was not seen. One that signed is
-/// remembered for what is under way with its signature, and its record stays what it was.
+/// Handles a Secret that now holds a different key. A key that is not yet retiring starts over,
+/// because its new record has not been seen. Otherwise the old record is kept for signed mail still
+/// in transit.
 fn replaced(state: &mut KeyState, public: PublicKey) -> Result<PublicKey, String> {
     match state.phase {
         KeyPhase::Pending | KeyPhase::Published | KeyPhase::Active | KeyPhase::Failed => {
@@ -200,7 +201,8 @@ fn replaced(state: &mut KeyState, public: PublicKey) -> Result<PublicKey, String
     }
 }
 
-/// Where a key is: as its status says, else as its Secret does, which outlives a RelayDomain.
+/// Returns a key's lifecycle state from its status, or else from its Secret, which outlives a
+/// RelayDomain.
 fn state(object: &DkimKey, secret: Option<&Secret>) -> KeyState {
     let status = object.status.clone().unwrap_or_default();
     let time = |text: Option<&String>| text.and_then(|text| text.parse::<Timestamp>().ok());
@@ -230,7 +232,7 @@ fn state(object: &DkimKey, secret: Option<&Secret>) -> KeyState {
     }
 }
 
-/// Asks the DNS, unless somebody did just now.
+/// Checks the key's DNS record, using a recent cached result if there is one.
 async fn check_record(
     context: &Context,
     cluster: &RelayCluster,
@@ -239,7 +241,7 @@ async fn check_record(
     one: &ObservedKey,
     now: Timestamp,
 ) -> Result<RecordCheck, Error> {
-    // Of a key whose Secret is gone its record is still known.
+    // The status still has the record of a key whose Secret is gone.
     let recorded = one
         .object
         .status
@@ -296,7 +298,7 @@ mod tests {
         object
     }
 
-    /// It was taken for deleted, and its private key was deleted after it.
+    /// Otherwise the key would be treated as deleted, and its private key would be deleted too.
     #[test]
     fn key_without_label_is_still_observed() {
         let (store, mut writer) = reflector::store::<DkimKey>();

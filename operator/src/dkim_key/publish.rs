@@ -1,14 +1,14 @@
-//! The records of a domain's keys, as people are told of them. Pure.
+//! Builds the DKIM DNS records shown in a domain's status. Pure.
 
 use resource::dkim::{REVOKED_RECORD, record_name};
 use resource::{DnsPurpose, DnsRecord, DnsState, KeyPhase};
 
 use super::observe::ObservedKey;
 
-/// Records of a status: the API server takes no more of all purposes together.
+/// Maximum number of records in a status. The API server's limit covers all purposes together.
 const RECORDS_MAX: usize = 24;
 
-/// The records that the domain should have for its keys.
+/// Returns the DNS records that the domain should publish for its keys.
 pub fn records(keys: &[ObservedKey]) -> Vec<DnsRecord> {
     keys.iter().filter_map(record).take(RECORDS_MAX).collect()
 }
@@ -34,7 +34,7 @@ fn record(one: &ObservedKey) -> Option<DnsRecord> {
     })
 }
 
-/// The text of a key's record; `None`: nobody knows the key.
+/// Returns the text of a key's record, or `None` if the public key is unknown.
 pub fn record_text(one: &ObservedKey) -> Option<String> {
     let recorded = one
         .object
@@ -47,7 +47,7 @@ pub fn record_text(one: &ObservedKey) -> Option<String> {
     }
 }
 
-/// What is to be done at the DNS, for people; `None`: everything is there.
+/// Describes the DNS changes that are still needed, or returns `None` if there are none.
 pub fn describe_pending_changes(records: &[DnsRecord]) -> Option<String> {
     let mut texts = Vec::new();
     for record in records {
@@ -66,7 +66,7 @@ pub fn describe_pending_changes(records: &[DnsRecord]) -> Option<String> {
     (!texts.is_empty()).then(|| texts.join("; "))
 }
 
-/// The records of keys among all of a domain.
+/// Returns the DKIM records among a domain's records.
 pub fn dkim_records(records: &[DnsRecord]) -> Vec<DnsRecord> {
     let of_keys =
         |record: &&DnsRecord| matches!(record.purpose, DnsPurpose::DKIM | DnsPurpose::DKIMRevoked);

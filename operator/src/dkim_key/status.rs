@@ -1,4 +1,5 @@
-//! What is written of keys: the status of each, its times in its Secret, and what the domain says of them all.
+//! Writes each DKIM key's status, the timestamps on its Secret, and the DKIM part of the domain's
+//! status.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
@@ -23,12 +24,12 @@ use crate::pki;
 use crate::ssa::{self, Controller};
 use key_lifecycle::{self, DesiredKeys, KeyOutcome, KeyState, RecordStatus};
 
-/// What a DkimKey's status speaks of, as far as this controller writes it.
+/// The DkimKey conditions that this controller writes.
 const KEY_CONDITIONS: [&str; 3] = ["Ready", "KeyReady", "RecordSeen"];
-/// What a RelayDomain's status speaks of, as far as this controller writes it.
+/// The RelayDomain conditions that this controller writes.
 const DOMAIN_CONDITIONS: [&str; 2] = ["DKIMReady", "DNSReady"];
 
-/// Writes where a key is now, and does what that means for its Secret.
+/// Writes a key's next state, and updates or deletes its Secret accordingly.
 pub async fn apply_transition(
     context: &Context,
     order: &KeyOwner<'_>,
@@ -49,7 +50,8 @@ pub async fn apply_transition(
         }
     };
     let over = matches!(state.phase, KeyPhase::Retired | KeyPhase::Revoked);
-    // First of all: what is read here is still what is there, or it is read again.
+    // Do this first: the write fails if the Secret has changed since it was read, and it is then
+    // read again.
     if let Some(secret) = one.secret.as_ref().filter(|_| made && !over) {
         let api = secrets(context, order);
         pki::sync_owner(&api, secret, &one.object, order.deletion).await?;
@@ -59,7 +61,7 @@ pub async fn apply_transition(
     write_key(context, order, one, now).await?;
     if made && one.secret.is_some() {
         match over {
-            // A key that will never sign again is of use only to those who should not have it.
+            // A private key that will never sign again is only a risk.
             true => delete(&secrets(context, order), &one.object.spec.secret_name).await?,
             false => annotate_secret(context, order, one, state).await?,
         }
@@ -127,7 +129,7 @@ async fn write_key(
         }
         RecordStatus::Present => conditions.set("RecordSeen", true, Reason::RecordSeen, text),
         RecordStatus::Absent => conditions.set("RecordSeen", false, Reason::RecordMissing, text),
-        // Who says nothing does not bring a record back.
+        // A missing response does not clear an earlier absence.
         RecordStatus::Unknown if was_absent => {
             conditions.set("RecordSeen", false, Reason::RecordMissing, text);
         }
@@ -162,7 +164,7 @@ async fn write_key(
         "activeTime": state.active.map(format_timestamp),
         "retiringTime": state.retiring.map(format_timestamp),
     });
-    // The revision and the condition of the nodes are another controller's.
+    // Another controller owns the revision and the `Programmed` condition.
     let current = DkimKeyStatus {
         conditions: own(&before.conditions, &KEY_CONDITIONS),
         programmed_revision: None,
@@ -183,7 +185,7 @@ fn own(conditions: &[resource::Condition], types: &[&str]) -> Vec<resource::Cond
     own.cloned().collect()
 }
 
-/// A Secret outlives the RelayDomain where keys are kept: it says itself where its key is.
+/// Records the key's state in annotations on its Secret, which can outlive the RelayDomain.
 async fn annotate_secret(
     context: &Context,
     order: &KeyOwner<'_>,
@@ -275,7 +277,7 @@ async fn report_transition(
     }
 }
 
-/// Nothing is done with keys of a domain that does not count.
+/// Writes the DKIM status of a rejected domain, whose keys are not managed.
 pub async fn write_not_accepted(context: &Context, domain: &RelayDomain) -> Result<(), Error> {
     let before = domain.status.clone().unwrap_or_default();
     let generation = domain.metadata.generation;
@@ -293,7 +295,7 @@ pub async fn write_not_accepted(context: &Context, domain: &RelayDomain) -> Resu
     put_domain(context, domain, status).await
 }
 
-/// Writes what the domain says of its keys.
+/// Writes the DKIM part of a domain's status.
 pub async fn write_domain(
     context: &Context,
     domain: &RelayDomain,
@@ -388,7 +390,7 @@ pub async fn write_domain(
     put_domain(context, domain, status).await
 }
 
-/// Writes this controller's part of a domain's status, if it says anything new.
+/// Writes this controller's part of a domain's status if it has changed.
 async fn put_domain(
     context: &Context,
     domain: &RelayDomain,

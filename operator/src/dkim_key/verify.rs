@@ -1,4 +1,5 @@
-//! Whether a key's record is there, as its domain's servers say: what no server denies and not all confirm is unknown.
+//! Checks a DKIM record at the domain's name servers. The result is unknown if no server denies the
+//! record but not all confirm it.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -13,31 +14,31 @@ use tokio::time::Instant;
 
 use crate::conditions::escape;
 
-/// The time for all queries about one record. A dead server costs a few seconds for each address.
+/// Timeout for all queries about one record. A dead server costs a few seconds per address.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Servers that are named in a text for people.
+/// Maximum number of servers named per result in a status message.
 const NAMED_MAX: usize = 4;
-/// Texts of a record that are shown, and bytes of each.
+/// Maximum number of observed TXT values shown, and maximum bytes of each.
 const SHOWN_LIMITS: (usize, usize) = (4, 512);
 
-/// What was found.
+/// The result of checking a DKIM record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordCheck {
-    /// As the life of keys takes it.
+    /// The result as input to the key lifecycle.
     pub record: RecordStatus,
-    /// As the domain's status shows it.
+    /// The result as shown in the domain's status.
     pub state: DnsState,
-    /// The same when the record should say that the key is not valid any more.
+    /// The result to show if the record is expected to mark the key as revoked.
     pub revoked: DnsState,
-    /// Time to live, seconds.
+    /// The record's TTL, in seconds.
     pub ttl: Option<u32>,
-    /// What stands there.
+    /// The TXT values that were found.
     pub observed: Vec<String>,
-    /// For people.
+    /// A human-readable summary.
     pub text: String,
 }
 
-/// Looks.
+/// Checks whether the TXT record at `name` publishes `key`.
 pub async fn check_record(
     authorities: &AuthoritativeResolver,
     check: KeyCheck,
@@ -68,10 +69,11 @@ pub async fn check_record(
     }
 }
 
-/// Records that are remembered: two keys twice of five thousand domains. Beyond that the old ones are asked for again.
+/// Maximum number of cached results: 5,000 domains with two keys, each in rotation. Beyond that,
+/// the cache is cleared.
 const CACHE_ENTRIES_MAX: usize = 20_000;
 
-/// The last look at each record, so that what wakes a controller is not a question to the DNS each time.
+/// Caches the last check of each record, so that not every reconcile queries DNS.
 #[derive(Debug, Default)]
 pub struct RecordCheckCache(Mutex<HashMap<String, CachedCheck>>);
 
@@ -84,7 +86,7 @@ struct CachedCheck {
 }
 
 impl RecordCheckCache {
-    /// What was found, if that was not longer ago and with the same question.
+    /// Returns the cached result if it is newer than `age` and is for the same key and check.
     pub(super) fn recent(
         &self,
         name: &str,
@@ -98,7 +100,7 @@ impl RecordCheckCache {
         good.then(|| look.found.clone())
     }
 
-    /// Remembers what was found just now.
+    /// Caches the result of a check.
     pub(super) fn insert(&self, name: String, key: PublicKey, check: KeyCheck, found: RecordCheck) {
         let mut looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if looks.len() >= CACHE_ENTRIES_MAX {
@@ -117,7 +119,7 @@ impl RecordCheckCache {
     }
 }
 
-/// Judges what each server said.
+/// Combines the responses of all servers into one result.
 pub fn evaluate_responses(key: &PublicKey, responses: &[(String, TxtAnswer)]) -> RecordCheck {
     let mut observed: Vec<String> = Vec::new();
     let mut ttl: Option<u32> = None;

@@ -1,4 +1,4 @@
-//! What servers say, made up; then a real name server with a real zone.
+//! Tests record checks with synthetic responses and with a real name server.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -105,7 +105,7 @@ fn cached_check_matches_only_the_same_query() {
     assert_eq!(looks.recent("a", &other, check, age), None);
 }
 
-/// The two servers of the zone, at one port.
+/// The zone's two name servers, which use the same port.
 const SERVERS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, 1)),
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2)),
@@ -125,7 +125,7 @@ async fn a_key_is_seen_when_both_servers_of_a_real_zone_have_its_record() {
             resource::dkim::split(text)
         )
     };
-    // The root knows who serves the zone, the first server is also the resolver.
+    // The root delegates the zone, and the first server also acts as the resolver.
     let zone =
         "@ 60 NS ns1.example.test.\n@ 60 NS ns2.example.test.\nns1 A 127.0.0.1\nns2 A 127.0.0.2\n";
     let mut first = knot::Knot::start(SERVERS[0], port, &[("example.test", zone)]);

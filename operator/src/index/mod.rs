@@ -1,5 +1,5 @@
-//! All that is declared and reaches nodes by way of the queue, followed and at hand: judging a claim takes all of them, and asking the
-//! API server for all of them with each change would be its heaviest load.
+//! A watch-backed cache of all resources that reach nodes through the queue. Evaluating one domain
+//! needs all of them, and listing them on every change would overload the API server.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -27,7 +27,7 @@ use secrets::SecretVersions;
 /// tenant who keeps changing a resource would postpone every reconcile for ever.
 pub const WAKE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What is followed.
+/// The cache of watched resources.
 #[derive(Clone)]
 pub struct Index {
     /// All RelayDomains.
@@ -36,20 +36,21 @@ pub struct Index {
     pub keys: Store<DkimKey>,
     /// All accounts.
     pub accounts: Store<SubmissionAccount>,
-    /// The API server knows accounts.
+    /// Whether the SubmissionAccount CRD is available.
     pub has_accounts: bool,
     /// All EventSinks.
     pub sinks: Store<EventSink>,
-    /// The API server knows EventSinks.
+    /// Whether the EventSink CRD is available.
     pub has_sinks: bool,
-    /// All delivery pools: their smart hosts are logged in to.
+    /// All delivery pools, which are needed for their smart host credentials.
     pub pools: Store<DeliveryPool>,
-    /// The Secrets that resources name.
+    /// The versions of the Secrets that resources reference.
     pub secrets: Arc<SecretVersions>,
 }
 
 impl Index {
-    /// Until all kinds were listed once: before that nobody knows who claims what.
+    /// Waits until every kind has been listed once. Before that, conflicts between resources cannot
+    /// be detected.
     pub async fn ready(&self) {
         // The writers live as long as this program.
         let _ = tokio::join!(
@@ -62,28 +63,29 @@ impl Index {
     }
 }
 
-/// Where all of them are.
+/// The APIs of the watched kinds.
 pub struct Kinds {
     /// RelayDomains.
     pub domains: Api<RelayDomain>,
     /// Signing keys.
     pub keys: Api<DkimKey>,
-    /// Accounts; `None`: the API server does not know them.
+    /// Accounts, or `None` if the CRD is not available.
     pub accounts: Option<Api<SubmissionAccount>>,
-    /// EventSinks; `None`: the API server does not know them.
+    /// EventSinks, or `None` if the CRD is not available.
     pub sinks: Option<Api<EventSink>>,
     /// Delivery pools.
     pub pools: Api<DeliveryPool>,
 }
 
-/// Begins to follow; `secrets`: the events of all Secrets, without what they hold. The stream says that something changed that the
-/// nodes, or a domain's conditions, depend on; several changes may be one.
+/// Starts the watches. `secrets` is the metadata-only event stream of all Secrets. The returned
+/// stream yields when something changes that affects the nodes or a domain's conditions. Changes
+/// may be coalesced.
 pub fn start_watches(
     kinds: Kinds,
     secrets: impl Stream<Item = watcher::Result<Event<PartialObjectMeta<Secret>>>> + Send + 'static,
     config: watcher::Config,
 ) -> (Index, impl Stream<Item = ()> + Send + 'static) {
-    // One is enough: who is woken looks at everything.
+    // One slot is enough, because each wake-up reconciles everything.
     let (wake, woken) = mpsc::channel(1);
     let index = Index {
         domains: watch_kind(kinds.domains, config.clone(), wake.clone(), hash_domain),
@@ -91,7 +93,7 @@ pub fn start_watches(
         has_accounts: kinds.accounts.is_some(),
         accounts: match kinds.accounts {
             Some(accounts) => watch_kind(accounts, config.clone(), wake.clone(), hash_spec),
-            // Nobody writes it, so nobody waits for it.
+            // The store's writer is dropped, so waiting for it returns immediately.
             None => reflector::store().0,
         },
         has_sinks: kinds.sinks.is_some(),
@@ -143,7 +145,7 @@ where
     reader
 }
 
-/// Wakes for each event that counts.
+/// Sends a wake-up for each relevant event.
 async fn wake_on<K>(
     kind: impl std::fmt::Display,
     events: impl Stream<Item = watcher::Result<Event<K>>>,
@@ -153,7 +155,7 @@ async fn wake_on<K>(
     let mut events = std::pin::pin!(events);
     while let Some(event) = events.next().await {
         match event {
-            // Full: somebody will look anyway.
+            // If the channel is full, a wake-up is already pending.
             Ok(event) if is_relevant(&event) => drop(wake.try_send(())),
             Ok(_) => {}
             Err(error) => {
@@ -163,11 +165,11 @@ async fn wake_on<K>(
     }
 }
 
-/// What counted of each object when it was seen last.
+/// Tracks a hash of each object's relevant fields.
 struct ChangeTracker<K>(Arc<Mutex<HashMap<String, u64>>>, fn(&K) -> u64);
 
 impl<K: Resource<DynamicType = ()>> ChangeTracker<K> {
-    /// The event changes something that counts.
+    /// Records an event and returns whether it changed a relevant field.
     fn record(&self, event: &Event<K>) -> bool {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let key = |object: &K| {
@@ -205,7 +207,8 @@ fn digest(value: impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// Spec, whether it is going, and the conditions of others that its own depend on.
+/// Hashes a domain's generation, its deletion state, and the conditions from other controllers that
+/// its own conditions depend on.
 fn hash_domain(domain: &RelayDomain) -> u64 {
     let conditions = domain.status.iter().flat_map(|status| &status.conditions);
     let others: Vec<String> = conditions
@@ -221,7 +224,8 @@ fn hash_domain(domain: &RelayDomain) -> u64 {
     ))
 }
 
-/// Spec, and whether it is going: its status is written by who looks at it.
+/// Hashes an object's generation and deletion state. The status is ignored, because the woken
+/// controller writes it.
 fn hash_spec<K: Resource>(object: &K) -> u64 {
     let meta = object.meta();
     digest((
@@ -238,7 +242,7 @@ pub fn smart_host_logins(pool: &DeliveryPool) -> impl Iterator<Item = &SmartHost
         .filter_map(|host| host.auth.as_ref())
 }
 
-/// Where it is, whether it was taken back, and which key it is.
+/// Hashes a DkimKey's generation (which covers revocation), deletion state, phase and record.
 fn hash_key(key: &DkimKey) -> u64 {
     let status = key.status.as_ref();
     let record = status

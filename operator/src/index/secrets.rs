@@ -11,32 +11,32 @@ use kube::runtime::watcher::Event;
 /// Namespace and name of a Secret.
 type SecretKey = (String, String);
 
-/// Which version of each named Secret was seen last.
+/// The last seen version of each referenced Secret.
 #[derive(Debug, Default)]
 pub struct SecretVersions(Mutex<TrackedSecrets>);
 
 #[derive(Debug, Default)]
 struct TrackedSecrets {
-    /// Those that somebody named.
+    /// The Secrets that resources reference.
     named: HashMap<SecretKey, Version>,
-    /// Those of them that are in the list that is coming, while one comes.
+    /// The referenced Secrets seen so far in the current relist.
     listed: HashSet<SecretKey>,
 }
 
-/// A named Secret as the watch saw it last.
+/// The last state of a referenced Secret that the watch reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Version {
-    /// It did not change since it was named first.
+    /// No event has arrived since the Secret was first referenced.
     NoEventYet,
-    /// Its `resourceVersion`.
+    /// The Secret's `resourceVersion`.
     Of(String),
-    /// It is not there.
+    /// The Secret does not exist.
     Gone,
 }
 
 impl SecretVersions {
-    /// What was read of a Secret is still what it holds; `read`: its version then, `None` if it was not there. From the first question on
-    /// its changes are heard.
+    /// Returns whether a Secret is unchanged since it was read. `read` is its version at that time,
+    /// or `None` if it did not exist. The first call starts tracking the Secret.
     pub fn is_current(&self, place: SecretKey, read: Option<&str>) -> bool {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match seen.named.entry(place).or_insert(Version::NoEventYet) {
@@ -46,7 +46,7 @@ impl SecretVersions {
         }
     }
 
-    /// Takes an event of the watch; says whether it changes a Secret that somebody named.
+    /// Records a watch event and returns whether it changed a referenced Secret.
     pub fn record(&self, event: &Event<PartialObjectMeta<Secret>>) -> bool {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let TrackedSecrets { named, listed } = &mut *seen;
@@ -111,7 +111,7 @@ mod tests {
         let versions = SecretVersions::default();
         assert!(!versions.record(&Event::Apply(secret("a", "1"))));
         assert!(versions.is_current(named("a"), Some("1")));
-        // The watch may be behind who read it.
+        // The watch may lag behind the reader.
         assert!(versions.record(&Event::Apply(secret("a", "1"))));
         assert!(versions.is_current(named("a"), Some("1")));
         assert!(versions.record(&Event::Apply(secret("a", "2"))));

@@ -1,7 +1,8 @@
-//! Creates and rotates the CA of a RelayCluster. The crate `authority` decides; this module reads, asks and writes.
+//! Creates and rotates the CA of a RelayCluster. The crate `authority` decides; this module reads,
+//! asks and writes.
 //!
-//! A reconcile publishes the bundle of the stored state, asks the nodes, and stores at most one step. The controllers of the pools
-//! issue the leaves, always with the stored signer.
+//! A reconcile publishes the bundle of the stored state, asks the nodes, and stores at most one
+//! step. The controllers of the pools issue the leaves, always with the stored signer.
 
 use std::time::{Duration, SystemTime};
 
@@ -21,10 +22,12 @@ mod status;
 
 pub use status::{RotationWaits, Status};
 
-/// Longest value of the annotation that requests a rotation, characters: `status.caRotation` repeats it.
+/// Maximum length in characters of the annotation that requests a rotation. `status.caRotation`
+/// repeats its value.
 const REQUEST_CHARACTERS_MAX: usize = 253;
 
-/// Takes the next step. A paused cluster gets its bundle, but no CA and no step. See [`pki::apply_bundle`] for `outlives`.
+/// Takes the next CA step. For a paused cluster, only publishes the bundle. See
+/// [`pki::apply_bundle`] for `outlives`.
 pub async fn reconcile(
     context: &Context,
     cluster: &RelayCluster,
@@ -94,7 +97,7 @@ pub async fn reconcile(
         }
         Step::Generate => {
             let mut ca = generate(cluster, &domain, Duration::ZERO)?;
-            // Older programs tell two CAs apart by their expiry.
+            // Older versions tell two CAs apart by their expiry.
             if ca.not_after == state.signer.not_after {
                 ca = generate(cluster, &domain, Duration::from_secs(1))?;
             }
@@ -112,8 +115,8 @@ pub async fn reconcile(
     Ok(status)
 }
 
-/// The stored CA decides, because nodes refuse peers of another trust domain. It may have been made by `postroad pki init`, or
-/// restored from another namespace.
+/// Returns the trust domain, preferring that of the stored CA, because nodes reject peers from
+/// another one. The CA may come from `postroad pki init` or from another namespace's backup.
 fn trust_domain(stored: Option<&Secret>, namespace: &str, cluster: &str) -> String {
     stored
         .and_then(|secret| pki::state_of(secret).ok())
@@ -126,7 +129,7 @@ fn generate(cluster: &RelayCluster, domain: &str, extra: Duration) -> Result<Ca,
     Ok(Ca::generate(domain, SystemTime::now(), life)?)
 }
 
-/// Why no rotation may begin, whatever the new CA would be.
+/// Returns the reason, if any, why no rotation may start regardless of the new CA.
 fn rotation_blocker(
     cluster: &RelayCluster,
     stored: Option<&Secret>,

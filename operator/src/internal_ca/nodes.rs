@@ -1,4 +1,5 @@
-//! Finds the nodes of a cluster with the certificates that they have loaded, and makes kubelets deliver new files sooner.
+//! Finds the nodes of a cluster with the certificates that they have loaded, and makes kubelets
+//! deliver new files sooner.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,20 +14,23 @@ use serde_json::json;
 use crate::error::Error;
 use crate::{names, pki};
 
-/// Nodes that are asked at once; each takes a socket and a page of metrics in memory.
+/// Maximum number of nodes queried concurrently. Each uses a socket and holds a metrics page in
+/// memory.
 const CONCURRENCY: usize = 16;
-/// A kubelet may see the pod's change before that of the Secret, so a pod that still lags is touched again after this time.
+/// A kubelet may see the pod change before the Secret change, so a pod that still lags is annotated
+/// again after this time.
 const REANNOTATE_AFTER: SignedDuration = SignedDuration::from_secs(15);
 
-/// The nodes of a cluster at one moment.
+/// A snapshot of a cluster's nodes.
 #[derive(Default)]
 pub struct ObservedNodes {
     pods: Vec<Pod>,
-    /// What each has loaded.
+    /// The certificates that each node has loaded.
     pub nodes: Vec<Node>,
 }
 
-/// Asks every pod that runs or may run later. Terminating pods count: they handle mail while they drain.
+/// Queries every pod that runs or may run later. Terminating pods count, because they handle mail
+/// while they drain.
 pub async fn observe(
     client: &Client,
     namespace: &str,
@@ -112,7 +116,8 @@ async fn query_pod(pod: &Pod) -> NodeReport {
 }
 
 impl ObservedNodes {
-    /// Changes an annotation of the pods that lag. Their kubelet then refreshes the volumes at once instead of in about a minute.
+    /// Changes an annotation of the pods that lag. Their kubelet then refreshes the volumes at once
+    /// instead of in about a minute.
     pub async fn refresh_volumes(
         &self,
         client: &Client,

@@ -1,4 +1,4 @@
-//! What the status of a RelayCluster and the metrics say of its CA.
+//! Reports the CA's state in the RelayCluster's status and in metrics.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -11,20 +11,23 @@ use serde_json::{Value, json};
 use crate::conditions::{Conditions, Reason};
 use crate::names;
 
-/// A CA counts as expiring this many seconds before its end, but never before it is due for rotation.
+/// A CA counts as expiring this many seconds before its end, but never before it is due for
+/// rotation.
 const ENDS_SOON_SECONDS: i64 = 60 * 24 * 60 * 60;
-/// Nodes are asked this often while a rotation makes progress.
+/// Poll interval while a rotation makes progress.
 const ROTATION_POLL: Duration = Duration::from_secs(2);
-/// Nodes that do not answer, and the user's Secret, are tried this often.
+/// Poll interval for unresponsive nodes and for the user's CA Secret.
 const POLL: Duration = Duration::from_secs(15);
-/// A rotation without progress pauses for the time that it has waited, divided by this: a short wait is hardly prolonged.
+/// A stalled rotation backs off by its waiting time divided by this, so short waits are barely
+/// extended.
 const BACKOFF_DIVISOR: u32 = 10;
-/// The longest such pause: kubelets refresh volumes about this often.
+/// Maximum backoff. Kubelets refresh volumes about this often.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
-/// Pods that a message names; more would not be read.
+/// Maximum number of pods named in a status message.
 const NAMED_MAX: usize = 5;
 
-/// For each cluster whose rotation waits: for how many pods, and since when.
+/// For each cluster with a waiting rotation: the number of pending pods, and when that number last
+/// changed.
 #[derive(Default)]
 pub struct RotationWaits(Mutex<HashMap<String, (usize, Instant)>>);
 
@@ -44,7 +47,7 @@ impl RotationWaits {
 
 /// The outcome of one reconcile.
 pub struct Status {
-    /// `None`: the cluster has no CA.
+    /// The CA state, or `None` if the cluster has no CA.
     pub(super) state: Option<CaState>,
     pub(super) source: Source,
     pub(super) paused: bool,
@@ -86,7 +89,7 @@ impl Status {
         status
     }
 
-    /// When to reconcile again, at the latest after `usual`. `waited` comes from [`RotationWaits::record`].
+    /// Returns the requeue delay, at most `usual`. `waited` comes from [`RotationWaits::record`].
     pub fn requeue(&self, usual: Duration, waited: Duration) -> Duration {
         let rotates = !self.paused
             && self
@@ -174,7 +177,7 @@ impl Status {
     }
 }
 
-/// The reason and the text for a phase that a rotation has reached.
+/// Returns the condition reason and message for a rotation phase.
 pub fn describe(phase: &Phase) -> (Reason, &'static str) {
     match phase {
         Phase::Distributing(_) => (

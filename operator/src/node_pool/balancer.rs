@@ -72,7 +72,7 @@ impl AddressHiding {
         (aws("ip-address-type") == Some("dualstack")).then_some(AddressHiding::DualStack)
     }
 
-    /// The cause and the remedy.
+    /// Returns a message with the cause and the remedy.
     pub fn explain(self) -> &'static str {
         match self {
             AddressHiding::Classic => {
@@ -109,7 +109,8 @@ fn has_classic_balancer(service: &Service) -> bool {
         .any(|host| host.contains(CLASSIC_HOST))
 }
 
-/// The value of `preserve_client_ip.enabled` in a list like `a=1,b=2`. The last one counts.
+/// Returns the value of `preserve_client_ip.enabled` in a list like `a=1,b=2`. The last occurrence
+/// wins.
 fn preserves_client_ip(attributes: &str) -> Option<bool> {
     attributes
         .rsplit(',')

@@ -1,5 +1,5 @@
-//! The Certificate that asks cert-manager for an edge pool's certificate. cert-manager may be installed at any time or never, so
-//! nothing watches its kinds: a pool that waits tries again.
+//! Manages the cert-manager Certificate of an edge pool. cert-manager may be installed at any time
+//! or never, so its kinds are not watched and a waiting pool retries instead.
 
 use kube::Client;
 use kube::api::{Api, ApiResource, DynamicObject, GroupVersionKind};
@@ -18,7 +18,8 @@ fn certificates(client: &Client, namespace: &str) -> Api<Certificate> {
     Api::namespaced_with(client.clone(), namespace, &ApiResource::from_gvk(&kind))
 }
 
-/// Applies the Certificate. Returns why it is not ready: trouble with cert-manager must not hold up the rest of the pool.
+/// Applies the Certificate and returns why it is not ready, if so. It never fails, because
+/// cert-manager problems must not block the rest of the pool.
 pub async fn request(
     client: &Client,
     name: &PoolName,
@@ -51,7 +52,8 @@ pub async fn request(
 pub async fn withdraw(client: &Client, name: &PoolName) -> Result<(), Error> {
     let certificates = certificates(client, &name.namespace);
     match delete_own(&certificates, &names::issued_secret(&name.object())).await {
-        // Without cert-manager the right may be missing, and the 404 is plain text, which `get_opt` returns as an error.
+        // Without cert-manager, the permission may be missing, and the 404 is plain text, which
+        // `get_opt` returns as an error.
         Err(Error::Api(kube::Error::Api(status))) if matches!(status.code, 403 | 404) => Ok(()),
         outcome => outcome,
     }

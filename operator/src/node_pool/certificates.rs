@@ -1,6 +1,8 @@
-//! The certificates that an edge pool shows its clients: the user's Secrets, one from cert-manager, or else a self-signed one.
+//! The certificates that an edge pool presents to clients: the user's Secrets, one from
+//! cert-manager, or else a self-signed one.
 //!
-//! Nodes know only Secrets. [`provide`] turns the other two into entries of `secretNames`, so they work with every image.
+//! Nodes only know Secrets. [`provide`] turns the other two into entries of `secretNames`, so they
+//! work with every image.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -22,9 +24,10 @@ use crate::names::{self, PoolName};
 use crate::ssa::{self, Controller};
 use crate::{lookup, pki};
 
-/// Where a pool's certificates come from.
+/// The resolved certificate sources of an edge pool.
 pub struct ResolvedCertificates {
-    /// The pool as its nodes get it: with all its certificates in `secretNames`, and without the fields that only the operator reads.
+    /// The pool as passed to its nodes: all certificates are in `secretNames`, and operator-only
+    /// fields are removed.
     pub pool: EdgePool,
     /// The Secret with the self-signed certificate, if the pool uses it.
     self_signed: Option<String>,
@@ -32,7 +35,8 @@ pub struct ResolvedCertificates {
     pending: Option<String>,
 }
 
-/// Requests or makes the certificate that a pool needs beside the user's Secrets. `running` is the pool's Deployment.
+/// Requests or generates the certificate that a pool needs in addition to the user's Secrets.
+/// `running` is the pool's Deployment.
 pub async fn provide(
     context: &Context,
     pool: &EdgePool,
@@ -48,7 +52,8 @@ pub async fn provide(
     let issuer = pool.spec.listeners.iter().find_map(Listener::issuer);
     if let Some(issuer) = issuer {
         pending = cert_manager::request(client, name, &ssa::owner(pool), issuer, &hosts[0]).await;
-        // The pool serves what it has until the first certificate is issued, and never goes back during a reissue.
+        // The pool keeps its current certificate until the first one is issued, and never falls
+        // back during a reissue.
         let secret = names::issued_secret(&name.object());
         let in_use = mounted.as_ref().is_some_and(|all| all.contains(&secret));
         if in_use
@@ -75,7 +80,7 @@ pub async fn provide(
     })
 }
 
-/// The Secrets with certificates for clients that a Deployment mounts.
+/// Returns the SMTP certificate Secrets that a Deployment mounts.
 fn mounted_secrets(deployment: &Deployment) -> Vec<String> {
     let pod = deployment
         .spec
@@ -91,7 +96,7 @@ fn mounted_secrets(deployment: &Deployment) -> Vec<String> {
         .collect()
 }
 
-/// The pool's hostname, then the names of its Service.
+/// Returns the pool's hostname, followed by the names of its Service.
 fn host_names(pool: &EdgePool, cluster: &RelayCluster, name: &PoolName) -> Vec<String> {
     let mut declared = pool.spec.hostname.iter().chain(&cluster.spec.hostname);
     let declared = declared.find_map(|text| parse_hostname(text).ok().flatten());
@@ -116,12 +121,13 @@ fn offers_tls(pool: &EdgePool) -> bool {
         .any(|one| one.tls_mode() != TlsMode::Disabled)
 }
 
-/// A pool that runs without a certificate gets one only on request: clients that use STARTTLS whenever it is offered, and verify the
-/// certificate, would stop sending. `mounted` is `None` while there is no Deployment.
+/// Returns whether the pool should get a self-signed certificate. A pool already running without
+/// one gets it only on request, because clients that use STARTTLS whenever offered and verify the
+/// certificate would stop sending. `mounted` is `None` if there is no Deployment.
 fn wants_self_signed(pool: &EdgePool, mounted: Option<&[String]>) -> bool {
     let by_default = match mounted {
         Some(secrets) => !secrets.is_empty(),
-        // The status tells a new pool from one whose Deployment was deleted.
+        // The status distinguishes a new pool from one whose Deployment was deleted.
         None => pool.status.as_ref().is_none_or(|status| {
             status.listeners.is_empty()
                 || status
@@ -139,7 +145,7 @@ fn wants_self_signed(pool: &EdgePool, mounted: Option<&[String]>) -> bool {
     wanted && offers_tls(pool) && edge::certificates(pool).is_empty()
 }
 
-/// Returns the name of the Secret.
+/// Creates or renews the self-signed certificate and returns its Secret's name.
 async fn ensure_self_signed(
     secrets: &Api<Secret>,
     pool: &EdgePool,
@@ -168,7 +174,8 @@ async fn ensure_self_signed(
     Ok(secret)
 }
 
-/// See [`ResolvedCertificates::pool`]. The added Secret comes first, which makes it the default: it is for the pool's own hostname.
+/// See [`ResolvedCertificates::pool`]. The added Secret comes first, which makes it the default: it
+/// is for the pool's own hostname.
 fn for_nodes(pool: &EdgePool, added: Option<&str>) -> EdgePool {
     let mut pool = pool.clone();
     pool.spec.self_signed_certificate = None;
@@ -187,7 +194,8 @@ fn for_nodes(pool: &EdgePool, added: Option<&str>) -> EdgePool {
     pool
 }
 
-/// Looks for the pool's Secrets and sets `CertificatesReady`. Returns for each listener when the first of its certificates expires.
+/// Checks the pool's Secrets and sets `CertificatesReady`. Returns the earliest certificate expiry
+/// of each listener.
 pub async fn check_secrets(
     context: &Context,
     provided: &ResolvedCertificates,

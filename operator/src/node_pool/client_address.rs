@@ -1,7 +1,8 @@
-//! Where the addresses of an edge pool's clients come from, and what a pool does that does not state it. Pure.
+//! Determines the source of an edge pool's client addresses, including the fallback when
+//! `clientAddress` is unset. Pure.
 //!
-//! Nodes hear it by variables, which programs that are older than the field pass by; those know only a flag, by which networks permit
-//! nobody.
+//! Nodes get the setting through environment variables, which versions that predate the field
+//! ignore. Those versions only know a flag that disables network-based permissions.
 
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, Service};
@@ -13,28 +14,28 @@ use super::balancer::AddressHiding;
 use crate::conditions::{Conditions, Reason, find};
 use crate::names::MISSING_CLIENT_ADDRESS;
 
-/// The condition that says it.
+/// The condition that reports the client address source.
 pub const CONDITION: &str = "SourceAddressReliable";
-/// By this flag every program takes no client's address for its own.
+/// The flag that stops every version from treating a connection's address as the client's.
 const CLIENTS_HIDDEN_FLAG: &str = "--clients-hidden";
-/// Where clients' addresses come from.
+/// The environment variable for the client address source.
 const SOURCE_ENV: &str = "POSTROAD_CLIENT_ADDRESS";
-/// Proxies that speak the PROXY protocol.
+/// The environment variable for the networks of trusted PROXY protocol senders.
 const PROXIES_ENV: &str = "POSTROAD_PROXY_TRUSTED_NETWORKS";
 
-/// What a pool does that does not state where addresses come from. The annotation [`MISSING_CLIENT_ADDRESS`] of its Deployment
-/// keeps it.
+/// The behavior of a pool whose `clientAddress` is unset. It is persisted in the annotation
+/// [`MISSING_CLIENT_ADDRESS`] on the Deployment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Missing {
-    /// Its networks permit nobody.
+    /// No client is permitted by its network.
     Refuse,
-    /// It is older than the field, and its clients rely on their networks.
+    /// The pool predates the field, and its clients rely on network-based permissions.
     AsBefore,
 }
 
 impl Missing {
-    /// A Deployment without the annotation was made by an operator that is older than the field. Where somebody deleted the
-    /// Deployment, the pool's status still tells an old pool from a new one.
+    /// Determines the behavior from the Deployment. One without the annotation predates the field.
+    /// If the Deployment was deleted, the pool's status distinguishes an old pool from a new one.
     pub fn detect(deployment: Option<&Deployment>, status: &EdgePoolStatus) -> Missing {
         let before = match deployment {
             Some(found) => {
@@ -58,33 +59,34 @@ impl Missing {
     }
 }
 
-/// What networks are held against.
+/// The source of the client address that is matched against permitted networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AddressSource {
-    /// As it is stated.
+    /// The source set in `clientAddress`.
     Stated(ClientAddress),
-    /// Kubernetes puts its nodes' addresses in the place of clients'.
+    /// Kubernetes replaces client addresses with those of its nodes.
     Replaced,
-    /// `Connection` is stated, but the load balancer replaces client addresses.
+    /// `clientAddress` is `Connection`, but the load balancer replaces client addresses.
     Balancer(AddressHiding),
-    /// Nothing: it is not stated.
+    /// No address, because `clientAddress` is unset.
     Missing,
-    /// Nothing, and clients whom a network would permit are asked to come again: it is not stated, and from outside of the cluster
-    /// everybody may come with a balancer's address.
+    /// No address, and clients that a network would permit get a 451. `clientAddress` is unset, and
+    /// any external client could arrive with a balancer's address.
     Deferred,
-    /// The connection's address, as ever: it is not stated, and the Service is for the cluster only.
+    /// The connection's address, as in older versions. `clientAddress` is unset and the Service is
+    /// cluster-internal.
     Assumed,
 }
 
 impl AddressSource {
-    /// Of a pool that does this while it does not state it.
+    /// Determines a pool's source. `missing` applies if `clientAddress` is unset.
     pub fn resolve(spec: &EdgePoolSpec, missing: Missing) -> AddressSource {
         let replaced = !spec.source_address_is_reliable();
         match (spec.client_address, missing) {
             (Some(ClientAddress::Connection), _) if replaced => AddressSource::Replaced,
             (Some(stated), _) => AddressSource::Stated(stated),
             (None, Missing::Refuse) => AddressSource::Missing,
-            // No network permitted anybody before.
+            // Networks did not permit any client in older versions either.
             (None, Missing::AsBefore) if replaced => AddressSource::Replaced,
             (None, Missing::AsBefore) if spec.service.type_ == ServiceType::ClusterIP => {
                 AddressSource::Assumed
@@ -109,7 +111,7 @@ impl AddressSource {
         }
     }
 
-    /// A connection's address counts as the client's.
+    /// Returns whether a connection's address is trusted as the client's.
     pub fn trusts_connection_address(self) -> bool {
         matches!(
             self,
@@ -117,7 +119,7 @@ impl AddressSource {
         )
     }
 
-    /// What nodes do other than this says of them whose program is older than the variables, and may be this image's.
+    /// Describes how nodes behave differently if `image` predates the environment variables.
     fn older_image_caveat(self, image: &str) -> Option<String> {
         match self {
             AddressSource::Deferred => Some(format!(
@@ -132,7 +134,7 @@ impl AddressSource {
         }
     }
 
-    /// What `--client-address` calls it.
+    /// Returns the corresponding value of `--client-address`.
     fn variable(self) -> &'static str {
         match self {
             AddressSource::Assumed | AddressSource::Stated(ClientAddress::Connection) => {
@@ -147,8 +149,9 @@ impl AddressSource {
         }
     }
 
-    /// States it in the pool's Deployment. `held_back`: its nodes keep an older image for now; those that run without the variables
-    /// are not made anew for them, and get them with the next image.
+    /// Writes the source into the pool's Deployment. `held_back` means that the nodes keep an older
+    /// image for now. Nodes without the variables are then not restarted for them, and get them
+    /// with the next image.
     pub fn write(
         self,
         spec: &EdgePoolSpec,
@@ -164,8 +167,9 @@ impl AddressSource {
                 list.push(value);
             }
         };
-        // Programs that know the variable go by it, and others by this. These refuse clients for good whom the others ask to come again:
-        // still better than to relay for strangers.
+        // Versions that know the variable use it, and older ones use this flag. The older ones
+        // permanently reject clients that newer ones defer, which is still better than an open
+        // relay.
         if !self.trusts_connection_address() {
             add("args", json!(CLIENTS_HIDDEN_FLAG));
         }
@@ -182,8 +186,9 @@ impl AddressSource {
         );
     }
 
-    /// Says it in the pool's status. `image`: the one that the nodes run, where it may be older than the field. Gives a text for an event
-    /// when it is not stated, or is overruled because of the load balancer.
+    /// Sets the pool's condition. `image` is the nodes' image if it may predate the field. Returns
+    /// the text for an event if `clientAddress` is unset or is overridden because of the load
+    /// balancer.
     pub fn set_condition(
         self,
         image: Option<&str>,
@@ -253,7 +258,7 @@ impl AddressSource {
     }
 }
 
-/// The node of this pod takes no connection's address for a client's, whatever its program.
+/// Returns whether the pod's node distrusts connection addresses, whatever its version.
 pub fn distrusts_connection_address(pod: &Pod) -> bool {
     let args = pod.spec.iter().flat_map(containers);
     let mut args = args.flat_map(|one| one.args.iter().flatten());
@@ -264,14 +269,15 @@ fn containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     spec.containers.iter()
 }
 
-/// What the nodes of such pods are told by [`SOURCE_ENV`].
+/// Returns the value of [`SOURCE_ENV`] in a pod spec.
 fn source(spec: &PodSpec) -> Option<&str> {
     let mut variables = containers(spec).flat_map(|one| one.env.iter().flatten());
     let found = variables.find(|variable| variable.name == SOURCE_ENV)?;
     found.value.as_deref()
 }
 
-/// The pool as its nodes read it. Older programs refuse a file with fields that they do not know, and all hear these otherwise.
+/// Returns the spec for the nodes' pool file. Older versions reject unknown fields, and all
+/// versions get the removed settings by other means.
 pub fn for_nodes(spec: &EdgePoolSpec) -> EdgePoolSpec {
     EdgePoolSpec {
         client_address: None,

@@ -1,4 +1,4 @@
-//! Pools before and after the field, as the API server has them.
+//! Tests pools created before and after the `clientAddress` field existed.
 
 use jiff::Timestamp;
 use resource::{ConditionStatus, EdgePool};
@@ -18,7 +18,7 @@ fn pool(service: &str, more: Value) -> EdgePool {
     edge_pool(spec)
 }
 
-/// What one look of the operator makes of a pool: its Deployment, what it says in the status, and how.
+/// The result of one reconcile: the pool's address source, Deployment, status and event.
 struct Reconciled {
     source: AddressSource,
     deployment: Deployment,
@@ -44,7 +44,7 @@ fn reconcile(pool: &EdgePool, running: Option<&Deployment>, status: &EdgePoolSta
     }
 }
 
-/// A Deployment as operators made it that did not know the field.
+/// Returns a Deployment as created by operators that predate the field.
 fn legacy_deployment_json(pool: &EdgePool) -> Value {
     let name = edge::name(pool, "mail");
     edge::build(pool, &cluster(), &name, "image:1", "q:7100")
@@ -77,7 +77,7 @@ fn a_pool_that_is_made_without_the_field_permits_no_network_and_says_so() {
             "{reported:?}"
         );
         assert!(first.event.is_some());
-        // Later operators find what this one left, whatever becomes of the status.
+        // Later reconciles read the annotation, regardless of the status.
         let again = reconcile(&pool, Some(&first.deployment), &EdgePoolStatus::default());
         assert_eq!(again.source, AddressSource::Missing, "{service}");
     }
@@ -111,7 +111,7 @@ fn legacy_pool_assumes_address_or_defers_clients() {
             assert!(event.contains("spec.clientAddress"), "{event}");
             last = reconcile(&pool, Some(&last.deployment), &EdgePoolStatus::default());
         }
-        // Somebody deletes the Deployment, so that it is made anew.
+        // The Deployment is deleted and recreated.
         assert_eq!(
             reconcile(&pool, None, &last.status).source,
             source,
@@ -142,7 +142,8 @@ fn legacy_pool_is_exposed_only_after_nodes_update() {
     assert_eq!(type_(Exposure::later(Some(&present))), "ClusterIP");
     assert_eq!(type_(Exposure::later(None)), "ClusterIP");
     assert_eq!(type_(Exposure::Now), "LoadBalancer");
-    // What is open already stays so until its nodes know, and what is closed is closed at once.
+    // An exposed Service stays exposed until its nodes are updated. Switching to ClusterIP takes
+    // effect immediately.
     let open = edge::service(&outside, &name, Exposure::Now);
     let open = serde_json::from_value(open).expect("a Service");
     assert_eq!(type_(Exposure::later(Some(&open))), "LoadBalancer");
@@ -194,7 +195,7 @@ fn older_versions_get_no_unknown_settings() {
     assert!(variables.contains(r#""ProxyProtocol""#), "{variables}");
     assert!(!container["args"].to_string().contains("client-address"));
 
-    // Nodes that keep their image for now get no variables that it does not know.
+    // Nodes that keep their image for now do not get the new variables.
     let inside = pool("ClusterIP", json!({}));
     let (running, mut held) = (legacy_deployment(&inside), legacy_deployment_json(&inside));
     let missing = Missing::AsBefore;
@@ -215,7 +216,7 @@ fn older_versions_get_no_unknown_settings() {
     );
     let container = &held["spec"]["template"]["spec"]["containers"][0];
     assert!(!container["env"].to_string().contains(SOURCE_ENV));
-    // Those that have them keep them.
+    // Nodes that already have the variables keep them.
     let running = reconcile(&old, Some(&running), &EdgePoolStatus::default()).deployment;
     AddressSource::Deferred.write(
         &old.spec,
@@ -228,7 +229,8 @@ fn older_versions_get_no_unknown_settings() {
     assert!(distrusts_connection_address(&pod(&kept)));
 }
 
-/// Their program passes by the variable, so that they went on relaying for everybody while the status spoke of 451.
+/// Older versions ignore the variable, so without the flag they would relay for everyone while the
+/// status reports 451.
 #[test]
 fn older_nodes_behind_a_balancer_permit_no_network() {
     for service in ["LoadBalancer", "NodePort"] {
@@ -252,7 +254,7 @@ fn older_nodes_behind_a_balancer_permit_no_network() {
             args.iter().any(|arg| arg == CLIENTS_HIDDEN_FLAG),
             "{args:?}"
         );
-        // The variable alone proves nothing of a program that may not know it.
+        // The variable alone proves nothing, because an older version may ignore it.
         let mut pod = pod(&look.deployment);
         let container = &mut pod.spec.as_mut().expect("a spec").containers[0];
         container.args = None;

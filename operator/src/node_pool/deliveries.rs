@@ -1,4 +1,5 @@
-//! Delivery pools: what [`super::delivery`] builds is stated for each queue whose mail they deliver. As a rule that is one.
+//! DeliveryPool controller. Applies the objects from [`super::delivery`] for each queue that the
+//! pool delivers for, which is usually one.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ use crate::pool::{build, image_of, list_in_cluster, refusal};
 use crate::queue_pool::leftover;
 use crate::ssa::{self, Controller};
 
-/// Brings one delivery pool to what is declared.
+/// Reconciles one DeliveryPool.
 pub async fn reconcile_delivery(
     pool: Arc<DeliveryPool>,
     context: Arc<Context>,
@@ -34,7 +35,7 @@ pub async fn reconcile_delivery(
     let before = pool.status.clone().unwrap_or_default();
     let (old, generation) = (&before.conditions, pool.metadata.generation);
     let mut conditions = Conditions::new(old, generation, Timestamp::now());
-    // What is not looked at now stays as it was: a field that is left out is taken away.
+    // Start from the previous status, because server-side apply removes omitted fields.
     let mut state = json!(before);
     let outcome = apply_pool(&context, &pool, &name, &mut state, &mut conditions).await;
     let refused = refusal::report(&context, &*pool, old, outcome, &mut conditions).await?;
@@ -50,7 +51,8 @@ pub async fn reconcile_delivery(
     refused.map_or(Ok(action), Err)
 }
 
-/// States the objects of a delivery pool whose cluster is there; says in `state` and `conditions` what became of them.
+/// Applies a delivery pool's objects if its cluster exists, and records the result in `state` and
+/// `conditions`.
 async fn apply_pool(
     context: &Context,
     pool: &DeliveryPool,
@@ -59,7 +61,8 @@ async fn apply_pool(
     conditions: &mut Conditions<'_>,
 ) -> Result<(), Error> {
     let namespace = &name.namespace;
-    // A queue whose volumes go with it needs them longer than their pool may be there.
+    // A queue whose volumes are deleted with it must drain first, so the delivery nodes may need to
+    // outlive their pool.
     let owners = match leftover::must_drain_queue(context, namespace, &name.cluster).await? {
         true => json!([]),
         false => ssa::owner(pool),
@@ -108,7 +111,7 @@ async fn apply_pool(
     Ok(())
 }
 
-/// What the nodes of a pool have in common, whatever their queue.
+/// The settings shared by a pool's nodes across all queues.
 struct DeliveryNodes<'a> {
     pool: &'a DeliveryPool,
     owners: Value,
@@ -118,7 +121,7 @@ struct DeliveryNodes<'a> {
 }
 
 impl DeliveryNodes<'_> {
-    /// States the objects of those that deliver for one queue.
+    /// Applies the objects of the nodes that deliver for one queue.
     async fn apply(
         &self,
         context: &Context,

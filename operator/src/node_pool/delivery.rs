@@ -1,4 +1,4 @@
-//! DeliveryPool: nodes that deliver.
+//! Builds the Kubernetes objects of a DeliveryPool.
 
 use resource::{
     DeliveryPool, DeliveryPoolSpec, EdgePool, EgressProxy, IpFamily, RelayCluster, SmartHostAuth,
@@ -23,22 +23,23 @@ pub fn name(pool: &DeliveryPool, namespace: &str) -> PoolName {
     }
 }
 
-/// Next hops are reached over IPv4 only.
+/// Environment variable that restricts next hop connections to IPv4.
 const IPV4_ONLY: &str = "POSTROAD_IPV4_ONLY";
-/// The smart host may have any certificate, although TLS is required of it.
+/// Environment variable that requires TLS with the smart host but accepts any certificate.
 const ANY_CERTIFICATE: &str = "POSTROAD_SMART_HOST_ANY_CERTIFICATE";
 /// Names the file with the node's identity token. Older programs ignore a variable, but not a flag.
 const FEDERATED_TOKEN_FILE: &str = "AZURE_FEDERATED_TOKEN_FILE";
-/// Where that token is mounted.
+/// Mount path of the workload identity token.
 const FEDERATED_TOKEN_DIR: &str = "/etc/postroad/identity";
 /// The audience that Microsoft Entra expects. The API server does not accept such a token.
 const FEDERATED_AUDIENCE: &str = "api://AzureADTokenExchange";
 /// The kubelet replaces the token before this lifetime ends.
 const FEDERATED_TOKEN_SECONDS: u32 = 3600;
 
-/// The pool as its nodes read it. Older programs refuse a file with fields or words that they do not know, and would not start any more.
-/// So nodes hear these by variables ([`variables`]), which older programs pass by. Smart hosts that are logged in to are for the others
-/// alone: without the login their mail would be returned, and so it waits.
+/// Returns the spec for the nodes' pool file. Older versions fail to start on unknown fields or
+/// values, so those settings are passed as environment variables ([`variables`]), which older
+/// versions ignore. Smart hosts with a login are for newer versions only: without the login their
+/// mail would bounce, so it waits instead.
 pub fn for_nodes(spec: &DeliveryPoolSpec) -> DeliveryPoolSpec {
     let mut spec = spec.clone();
     spec.egress.ip_family = None;
@@ -46,13 +47,14 @@ pub fn for_nodes(spec: &DeliveryPoolSpec) -> DeliveryPoolSpec {
     if let Some(host) = &mut spec.egress.smart_host
         && host.tls() == SmartHostTls::Encrypted
     {
-        // More than is asked for: mail may wait there, and never goes in clear.
+        // Stricter than requested: mail may be delayed on older nodes, but is never sent in
+        // cleartext.
         host.tls = Some(SmartHostTls::Required);
     }
     spec
 }
 
-/// What [`for_nodes`] leaves out.
+/// Returns environment variables for the settings that [`for_nodes`] removes.
 fn variables(spec: &DeliveryPoolSpec) -> impl Iterator<Item = Value> {
     let egress = &spec.egress;
     let any_certificate = |host: &SmartHostSpec| host.tls() == SmartHostTls::Encrypted;
@@ -84,7 +86,7 @@ fn proxy_variables(proxy: &EgressProxy) -> Vec<Value> {
     variables
 }
 
-/// The Deployment of a pool.
+/// Builds a delivery pool's Deployment.
 pub fn build(
     pool: &DeliveryPool,
     cluster: &RelayCluster,
@@ -104,7 +106,8 @@ pub fn build(
     if let Some(host) = &pool.spec.egress.hostname {
         args.extend(["--hostname".into(), host.clone()]);
     }
-    // What MX records call the edges: mail for a domain that has them as backup must not be sent to them.
+    // The edges' names in MX records. Mail for a domain that lists them as a backup MX must not be
+    // sent to them.
     let mut names: Vec<String> = edges
         .iter()
         .map(|pool| edge::hostname(pool, &name.namespace))
@@ -113,7 +116,8 @@ pub fn build(
     if !names.is_empty() {
         args.extend(["--own-names".into(), names.join(",")]);
     }
-    // The journal outlives the container and not the pod: a pod that is gone has no connection that could still say 250.
+    // The journal must outlive the container but not the pod: a deleted pod has no connection that
+    // could still get a 250.
     let mut volumes = vec![
         json!({"name": "journal", "emptyDir": {}}),
         json!({"name": "seal", "secret": {"secretName": names::seal_secret(&name.cluster), "defaultMode": 0o440, "optional": true}}),
@@ -150,7 +154,7 @@ pub fn build(
         template: template::merge(&cluster.spec.template, &pool.spec.template),
         cluster,
     });
-    // A node that is evicted settles its transactions first, so its journal may go.
+    // An evicted node settles its transactions first, so its journal can be discarded.
     let evictable =
         &mut made["spec"]["template"]["metadata"]["annotations"][names::EVICTABLE_VOLUMES];
     *evictable = match evictable.as_str() {

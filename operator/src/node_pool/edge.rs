@@ -1,4 +1,4 @@
-//! EdgePool: nodes that accept.
+//! Builds the Kubernetes objects of an EdgePool.
 
 use k8s_openapi::api::core::v1::Service;
 use resource::{EdgePool, RelayCluster, ServiceType, TlsMode, TrafficPolicy};
@@ -19,13 +19,13 @@ pub fn name(pool: &EdgePool, namespace: &str) -> PoolName {
     }
 }
 
-/// What the nodes of a pool are called in SMTP.
+/// Returns the hostname that the pool's nodes use in SMTP.
 pub fn hostname(pool: &EdgePool, namespace: &str) -> String {
     let service = || format!("{}.{namespace}.svc", name(pool, namespace).object());
     pool.spec.hostname.clone().unwrap_or_else(service)
 }
 
-/// The Deployment of a pool.
+/// Builds an edge pool's Deployment.
 pub fn build(
     pool: &EdgePool,
     cluster: &RelayCluster,
@@ -62,7 +62,7 @@ pub fn build(
             first.clone(),
             "--tls-may-wait".into(),
         ]);
-        // The same on all listeners that begin in clear: the API server holds pools to that.
+        // API server validation ensures that all cleartext listeners have the same mode.
         let any = |mode| spec.listeners.iter().any(|one| one.tls_mode() == mode);
         if any(TlsMode::Required) {
             args.push("--require-starttls".into());
@@ -95,7 +95,8 @@ pub fn build(
     })
 }
 
-/// Secrets with certificates for clients, each once; the first is for clients that ask for no known name.
+/// Returns the distinct certificate Secrets of all listeners. The first is the default for clients
+/// that request no known name.
 pub fn certificates(pool: &EdgePool) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
     let listeners = pool.spec.listeners.iter();
@@ -109,26 +110,26 @@ pub fn certificates(pool: &EdgePool) -> Vec<String> {
     names
 }
 
-/// Never by subPath: such a file is never updated. A Secret that is not there holds up no pod, whose node offers no TLS until it
-/// comes.
+/// Builds the volume for a certificate Secret. Never mount it by subPath, because such files are
+/// not updated. A missing Secret does not block the pod, which offers no TLS until it appears.
 fn tls_volume(number: usize, secret: &str) -> Value {
     json!({"name": format!("tls-{number}"), "secret": {"secretName": secret, "defaultMode": 0o440, "optional": true, "items": [
         {"key": "tls.crt", "path": "tls.crt"}, {"key": "tls.key", "path": "tls.key"},
     ]}})
 }
 
-/// A Service is as it is declared, or does not let anybody new in yet, because some nodes would take the addresses that clients
-/// then come with for their own.
+/// Whether a Service can be exposed as declared. Exposure waits while some nodes would mistake a
+/// balancer's address for the client's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exposure {
-    /// Every node knows better.
+    /// All nodes are updated, so the Service is applied as declared.
     Now,
-    /// Not yet: the Service keeps this type.
+    /// Some nodes are not updated yet, so the Service keeps this type.
     Later(ServiceType),
 }
 
 impl Exposure {
-    /// Until every node knows better, a Service that is there keeps its type, and one that is made is for the cluster only.
+    /// Defers exposure: an existing Service keeps its type, and a new one is ClusterIP.
     pub fn later(service: Option<&Service>) -> Exposure {
         let spec = service.and_then(|service| service.spec.as_ref());
         Exposure::Later(match spec.and_then(|spec| spec.type_.as_deref()) {
@@ -138,7 +139,8 @@ impl Exposure {
         })
     }
 
-    /// The type that a Service gets for which this one is declared. One for the cluster only lets nobody new in.
+    /// Returns the effective Service type for the declared one. ClusterIP always applies, since it
+    /// admits no new clients.
     pub fn type_of(self, wanted: ServiceType) -> ServiceType {
         match self {
             Exposure::Later(present) if wanted != ServiceType::ClusterIP => present,
@@ -147,7 +149,7 @@ impl Exposure {
     }
 }
 
-/// The Service in front of a pool.
+/// Builds an edge pool's Service.
 pub fn service(pool: &EdgePool, name: &PoolName, exposure: Exposure) -> Value {
     let wanted = &pool.spec.service;
     let type_ = exposure.type_of(wanted.type_);
@@ -189,8 +191,8 @@ pub fn service(pool: &EdgePool, name: &PoolName, exposure: Exposure) -> Value {
     })
 }
 
-/// An existing Service keeps its families unless others are declared: its clients would begin to connect over IPv6, from addresses
-/// that no RelayDomain permits.
+/// Returns the Service's `ipFamilyPolicy`. An existing Service keeps its policy unless one is
+/// declared. Otherwise its clients could switch to IPv6 addresses that no RelayDomain permits.
 pub fn ip_family_policy(pool: &EdgePool, existing: Option<&Service>) -> Value {
     let kept = existing.and_then(|service| service.spec.as_ref()?.ip_family_policy.as_deref());
     match pool.spec.service.ip_family_policy {
@@ -199,7 +201,7 @@ pub fn ip_family_policy(pool: &EdgePool, existing: Option<&Service>) -> Value {
     }
 }
 
-/// Where a Service is reached: by load balancer if it has one, else by name.
+/// Returns a Service's load balancer addresses, or else its cluster IPs.
 pub fn addresses(service: &Service) -> Vec<String> {
     let status = service
         .status

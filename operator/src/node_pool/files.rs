@@ -1,13 +1,13 @@
-//! A pool as programs of several ages read it. A program refuses a file with a field or word that
-//! it does not know, and would not start any more; so each gets a file of its own
-//! ([`crate::names::NEWER_POOL_FILES`]). Pure.
+//! Builds a pool's spec for several node versions. A node fails to start on an unknown field or
+//! value, so each version gets its own file ([`crate::names::NEWER_POOL_FILES`]). Pure.
 
 use resource::{Dane, DeliveryPoolSpec, EdgePoolSpec, MtaSts, SmtpExtension};
 
 use super::client_address;
 use super::logins::{self, MissingAuth};
 
-/// For programs that are older than logins, for those that are older than milters, and for all others.
+/// Returns the edge spec for versions without logins, for versions without milters, and for the
+/// current version.
 pub fn edge(spec: &EdgePoolSpec, auth: MissingAuth) -> [EdgePoolSpec; 3] {
     let spec = client_address::for_nodes(spec);
     let newest = auth.with_login_fields(&spec).unwrap_or(spec);
@@ -22,8 +22,8 @@ pub fn edge(spec: &EdgePoolSpec, auth: MissingAuth) -> [EdgePoolSpec; 3] {
     [logins::without_login_fields(&older), older, newest]
 }
 
-/// For programs that are older than `poolLimits`, for those that are older than MTA-STS, for those
-/// that are older than CA Secrets, and for all others.
+/// Returns the delivery spec for versions without `poolLimits`, without MTA-STS, without CA
+/// Secrets, and for the current version.
 pub fn delivery(spec: &DeliveryPoolSpec) -> [DeliveryPoolSpec; 4] {
     let newest = super::delivery::for_nodes(spec);
     let newer = resource::pool_for_older_nodes(&newest);
@@ -49,7 +49,7 @@ mod tests {
         pool_file(&name, &json!([]), &specs.map(|spec| spec.to_string()))["data"].take()
     }
 
-    /// The files that have a word.
+    /// Returns the names of the files that contain `word`.
     fn files_containing<'a>(files: &'a Value, word: &str) -> Vec<&'a str> {
         let all = files.as_object().expect("files").iter();
         let found = all.filter(|(_, text)| text.to_string().contains(word));

@@ -1,7 +1,8 @@
-//! Whether clients of an edge pool log in, and what listeners for applications do that do not state it. Pure.
+//! Determines whether an edge pool's clients must log in, including the default for submission
+//! listeners without `auth`. Pure.
 //!
-//! A pool that is made with this field known requires a login there. One that is older goes on without: whoever relays by its network
-//! would else be refused.
+//! New pools require a login on those listeners. Pools that predate the field do not, because
+//! clients that relay by network would be rejected.
 
 use k8s_openapi::api::apps::v1::Deployment;
 use kube::ResourceExt;
@@ -11,21 +12,22 @@ use serde_json::{Value, json};
 use crate::conditions::{Conditions, Reason, find};
 use crate::names::MISSING_AUTH;
 
-/// The condition that says it.
+/// The condition that reports whether logins are required.
 pub const CONDITION: &str = "LoginRequired";
 
-/// What listeners for applications do that do not state `auth`. The annotation [`MISSING_AUTH`] of the pool's Deployment keeps it.
+/// The behavior of submission listeners whose `auth` is unset. It is persisted in the annotation
+/// [`MISSING_AUTH`] on the pool's Deployment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MissingAuth {
-    /// They require a login.
+    /// A login is required.
     Require,
-    /// The pool is older than the field: they offer it.
+    /// A login is optional, because the pool predates the field.
     Offer,
 }
 
 impl MissingAuth {
-    /// A Deployment without the annotation was made by an operator that is older than the field. Where somebody deleted the
-    /// Deployment, the pool's status still tells an old pool from a new one.
+    /// Determines the behavior from the Deployment. One without the annotation predates the field.
+    /// If the Deployment was deleted, the pool's status distinguishes an old pool from a new one.
     pub fn detect(deployment: Option<&Deployment>, status: &EdgePoolStatus) -> MissingAuth {
         let before = match deployment {
             Some(found) => {
@@ -45,12 +47,12 @@ impl MissingAuth {
         format!("{self:?}")
     }
 
-    /// Notes it in the pool's Deployment, whose pods stay as they are.
+    /// Records the behavior on the pool's Deployment, without changing its pods.
     pub fn annotate(self, deployment: &mut Value) {
         deployment["metadata"]["annotations"][MISSING_AUTH] = json!(self.text());
     }
 
-    /// Whether clients log in on a listener.
+    /// Returns a listener's effective `auth` setting.
     fn effective_auth(self, listener: &Listener) -> AuthUse {
         match (listener.auth, self) {
             (None, MissingAuth::Require) if is_submission_listener(listener) => AuthUse::Required,
@@ -58,12 +60,14 @@ impl MissingAuth {
         }
     }
 
-    /// The pool with what older programs do not know, for those that do; `None`: there is nothing of that kind.
+    /// Returns the spec with the effective login settings, or `None` if it has no settings that
+    /// older versions lack.
     pub fn with_login_fields(self, spec: &EdgePoolSpec) -> Option<EdgePoolSpec> {
         let mut spec = spec.clone();
         for listener in &mut spec.listeners {
             let auth = self.effective_auth(listener);
-            // What is not written means the same to every node that knows the field.
+            // Leave defaults unset, since every version that knows the field reads them the same
+            // way.
             if auth != listener.auth() {
                 listener.auth = Some(auth);
             }
@@ -71,7 +75,7 @@ impl MissingAuth {
         (without_login_fields(&spec) != spec).then_some(spec)
     }
 
-    /// Says it in the pool's status.
+    /// Sets the pool's `LoginRequired` condition.
     pub fn set_condition(self, spec: &EdgePoolSpec, conditions: &mut Conditions<'_>) {
         let all = spec.listeners.iter();
         let all: Vec<&Listener> = all.filter(|one| is_submission_listener(one)).collect();
@@ -113,7 +117,7 @@ fn is_submission_listener(listener: &Listener) -> bool {
     }
 }
 
-/// The pool without what older programs do not know: they refuse a file with such fields, and would not start any more.
+/// Returns the spec without the login fields, on which older versions would fail to start.
 pub fn without_login_fields(spec: &EdgePoolSpec) -> EdgePoolSpec {
     let mut spec = spec.clone();
     for listener in &mut spec.listeners {
@@ -186,7 +190,7 @@ mod tests {
             ..EdgePoolStatus::default()
         };
         assert!(status.conditions[0].message.contains("submission"));
-        // Somebody deletes the Deployment, so that it is made anew.
+        // The Deployment is deleted and recreated.
         assert_eq!(MissingAuth::detect(None, &status), old);
         assert_eq!(
             MissingAuth::detect(Some(&made(&pool, Some(old))), &status),
@@ -211,7 +215,7 @@ mod tests {
         }
     }
 
-    /// An edge that kept an older image would not start any more.
+    /// Otherwise an edge that keeps an older image would fail to start.
     #[test]
     fn programs_that_are_older_than_logins_can_read_their_file() {
         let pool = pool(json!({"auth": "Required", "clearTextLoginNetworks": ["10.0.0.0/8"]}));

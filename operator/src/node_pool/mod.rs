@@ -1,7 +1,8 @@
-//! Edge and delivery pools: nodes without a disk of their own, as Deployments that drain.
+//! Controllers for edge and delivery pools, whose diskless nodes run as Deployments and drain on
+//! shutdown.
 //!
-//! The two differ in their arguments, ports and Services ([`edge`], [`delivery`]); what they have in common is here: the
-//! order of things, and in [`build`] the objects.
+//! The two differ in arguments, ports and Services ([`edge`], [`delivery`]). This module has the
+//! shared reconcile steps, and [`build`] has the shared objects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -51,29 +52,29 @@ mod rollout;
 pub mod tests;
 mod upgrade_order;
 
-/// A pool that cannot go on waits for a change, and looks by itself this often.
+/// Default requeue interval, also used for a pool that is blocked until its spec changes.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
-/// Secrets of people have no watch: one that is missing is looked for this often.
+/// Poll interval for a missing Secret. Users' Secrets are not watched.
 const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// A pool that waits for a maintenance window checks the time this often.
+/// Poll interval while a pool waits for a maintenance window.
 const WINDOW_POLL_INTERVAL: Duration = Duration::from_secs(30);
-/// The pods of a pool that is not ready are checked this often: they have no watch.
+/// Poll interval for the pods of a pool that is not ready. Pods are not watched.
 const POD_POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// What waits for another controller looks again soon.
+/// Requeue interval while waiting for another controller.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What a pool needs of its cluster.
+/// The information that a pool needs from its cluster.
 struct ClusterInfo {
     cluster: RelayCluster,
     image: ImageChoice,
     /// Why restarts wait for a maintenance window.
     window_closed: Option<String>,
     queue: String,
-    /// Queues for which a delivery pool has other nodes meanwhile.
+    /// Other queues, for which a delivery pool temporarily runs extra nodes.
     others: Vec<QueuePool>,
 }
 
-/// Brings one edge pool to what is declared.
+/// Reconciles one EdgePool.
 pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Result<Action, Error> {
     let (namespace, _) = namespace_and_name(&*pool)?;
     let name = edge::name(&pool, namespace);
@@ -91,14 +92,14 @@ pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Resul
         auth: logins::MissingAuth::detect(running.as_ref(), &before),
         running,
     };
-    // Of its own image the operator knows that it has the field.
+    // The operator's own node image is known to support the field.
     let image = clients.running.as_ref().and_then(upgrade_order::image_of);
     let image = image.filter(|image| *image != context.node_image);
     if let Some(text) = clients.source.set_condition(image, &mut conditions) {
         warn_once(&context, &*pool, old, clients.source.event_reason(), text).await;
     }
     clients.auth.set_condition(&pool.spec, &mut conditions);
-    // What is not looked at now stays as it was: a field that is left out is taken away.
+    // Start from the previous status, because server-side apply removes omitted fields.
     let mut state = json!(before);
     let outcome = apply_edge_pool(&context, &pool, &name, clients, &mut state, &mut conditions);
     let outcome = outcome.await;
@@ -119,7 +120,7 @@ pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Resul
     refused.map_or(Ok(action), Err)
 }
 
-/// What is known of an edge pool's clients.
+/// An edge pool's client address and login settings, with the objects they were derived from.
 struct ClientSettings {
     source: client_address::AddressSource,
     missing: client_address::Missing,
@@ -130,7 +131,7 @@ struct ClientSettings {
     service: Option<Service>,
 }
 
-/// An object of this kind that the operator made for a pool.
+/// Returns the pool's object of kind `K`, if the operator has created it.
 async fn own<K>(context: &Context, name: &PoolName) -> Result<Option<K>, Error>
 where
     K: kube::Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
@@ -146,7 +147,7 @@ where
         .find(|one| one.name_any() == name.object()))
 }
 
-/// An event, unless one of the conditions that stand there says the same already.
+/// Publishes a warning event, unless an existing condition already has the same message.
 async fn warn_once<K>(
     context: &Context,
     object: &K,
@@ -161,7 +162,8 @@ async fn warn_once<K>(
     }
 }
 
-/// States the objects of an edge pool whose cluster is there; says in `state` and `conditions` what became of them.
+/// Applies an edge pool's objects if its cluster exists, and records the result in `state` and
+/// `conditions`.
 async fn apply_edge_pool(
     context: &Context,
     pool: &EdgePool,
@@ -259,7 +261,7 @@ async fn pods(context: &Context, name: &PoolName) -> Result<Vec<Pod>, Error> {
     Ok(pods.list(&selected).await?.items)
 }
 
-/// Adds to the conditions of a pool that is not ready why its pods cannot start.
+/// If the pool is not ready, adds the reasons why its pods cannot start to its conditions.
 async fn explain_pods(
     context: &Context,
     name: &PoolName,
@@ -276,7 +278,7 @@ async fn explain_pods(
     Ok(())
 }
 
-/// No pod is left that would take a load balancer's address for a client's.
+/// Returns whether no pod remains that would mistake a load balancer's address for a client's.
 async fn all_pods_distrust_connections(context: &Context, name: &PoolName) -> Result<bool, Error> {
     let pods = pods(context, name).await?;
     Ok(pods
@@ -284,7 +286,8 @@ async fn all_pods_distrust_connections(context: &Context, name: &PoolName) -> Re
         .all(client_address::distrusts_connection_address))
 }
 
-/// What the API server takes and nodes cannot read: they would not start any more, so they hear nothing of it.
+/// Returns whether the spec is valid, and sets the conditions if not. The API server accepts some
+/// specs that nodes would fail to start with, so those are not passed on.
 fn check_spec(faults: Option<Vec<FieldError>>, conditions: &mut Conditions<'_>) -> bool {
     let Some(faults) = faults else {
         return true;
@@ -296,7 +299,8 @@ fn check_spec(faults: Option<Vec<FieldError>>, conditions: &mut Conditions<'_>) 
     false
 }
 
-/// The pool's cluster, once it is there with its CA, and the queue that its nodes belong to. Without them running pods run on.
+/// Looks up the pool's cluster and queue. Returns `None` if either is missing or the cluster is
+/// paused. Running pods are then left as they are.
 async fn home(
     context: &Context,
     name: &PoolName,
@@ -345,8 +349,8 @@ async fn home(
     }))
 }
 
-/// Renews the certificate of a pool whose spec is not applied. Otherwise its running nodes would hold up a CA rotation, and lose the
-/// queue when the certificate expires.
+/// Renews the certificate of a pool whose spec is not applied. Otherwise its running nodes would
+/// block a CA rotation, and lose access to the queue when the certificate expires.
 async fn renew_only(
     context: &Context,
     name: &PoolName,
@@ -359,19 +363,19 @@ async fn renew_only(
     }
 }
 
-/// What both kinds of pool consist of.
+/// The objects common to edge and delivery pools.
 struct PoolObjects {
     controller: Controller,
     owners: Value,
     replicas: i32,
     listeners: Vec<u16>,
     deployment: Value,
-    /// The pool's resource, for ever newer programs.
+    /// The pool's resource for each node version, oldest first.
     files: Vec<String>,
 }
 
 impl PoolObjects {
-    /// States all of them, in the order in which pods need them.
+    /// Applies all objects, in the order in which pods need them.
     async fn apply(
         self,
         context: &Context,
@@ -406,7 +410,7 @@ impl PoolObjects {
     }
 }
 
-/// Reports pods that are kept although something else is declared.
+/// Updates the status if the rollout of a declared change is being held back.
 fn report_held_back(
     home: &ClusterInfo,
     deployment: &Deployment,

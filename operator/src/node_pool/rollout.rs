@@ -1,6 +1,7 @@
-//! When the pods of a Deployment are replaced, and how far that is. Pure.
+//! Decides when a Deployment's pods are replaced, and reports rollout progress. Pure.
 //!
-//! A change that waits for a maintenance window is written to a paused Deployment, which still scales and replaces lost pods.
+//! A change that waits for a maintenance window is written to a paused Deployment, which still
+//! scales and replaces lost pods.
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::Deployment;
@@ -24,7 +25,7 @@ pub fn gate(wanted: &mut Value, running: Option<&Deployment>, window_closed: boo
     let previous = running["metadata"]["annotations"][ROLLED_OUT].as_str();
     let can_wait = previous.filter(|old| old.starts_with(&urgent) && *old != digests);
     let status = &running["status"];
-    // A change to a pool that is down or in the middle of a rollout is probably the repair.
+    // A change to a pool that is down or mid-rollout is probably a fix.
     let at_rest = is_at_rest(&running);
     let serves = status["readyReplicas"].as_i64() > Some(0);
     if let Some(previous) = can_wait.filter(|_| window_closed && at_rest && serves && !rollback) {
@@ -34,8 +35,9 @@ pub fn gate(wanted: &mut Value, running: Option<&Deployment>, window_closed: boo
     wanted["metadata"]["annotations"][ROLLED_OUT] = json!(digests);
 }
 
-/// Whether `wanted` takes a Deployment that lacks ready pods, or is in mid-rollout, back to its previous image. That image has
-/// already run beside the upgraded queue, so it waits neither for a window nor for other pools.
+/// Whether `wanted` takes a Deployment that lacks ready pods, or is in mid-rollout, back to its
+/// previous image. That image has already run beside the upgraded queue, so it waits neither for a
+/// window nor for other pools.
 pub fn is_urgent_rollback(running: &Value, wanted: &str) -> bool {
     let count = |field: &str| running["status"][field].as_i64();
     running["metadata"]["annotations"][PREVIOUS_IMAGE] == wanted
@@ -51,7 +53,8 @@ fn image(deployment: &Value) -> Option<&str> {
     deployment["spec"]["template"]["metadata"]["annotations"][IMAGE].as_str()
 }
 
-/// A rollback records nothing, so a second attempt at the upgrade keeps its order.
+/// Records the previous image. A rollback records nothing, so a second upgrade attempt follows the
+/// normal order.
 fn record_previous_image(wanted: &mut Value, running: &Value) {
     let recorded = running["metadata"]["annotations"][PREVIOUS_IMAGE].as_str();
     let previous = if image(wanted) == image(running) {
@@ -64,8 +67,8 @@ fn record_previous_image(wanted: &mut Value, running: &Value) {
     }
 }
 
-/// Digest of what decides how mail is handled: listeners, trust in client addresses, the queue. The Service and the pool's file
-/// follow such changes at once, so the pods must too.
+/// Hashes the settings that affect mail handling: listeners, trust in client addresses and the
+/// queue. The Service and the pool file follow such changes immediately, so the pods must too.
 fn urgent_digest(template: &Value) -> String {
     let container = &template["spec"]["containers"][0];
     let parts = ["args", "env", "ports", "volumeMounts"].map(|part| &container[part]);
@@ -76,7 +79,8 @@ fn ipv4_only(text: &str) -> String {
     text.replace("[::]:", "0.0.0.0:")
 }
 
-/// Dual stack and the autoscaler's annotation are no reason to restart the pods of an older operator.
+/// Postpones dual-stack listening and the autoscaler annotation until the next image change, so
+/// that pods created by an older operator are not restarted.
 fn keep_until_next_image(template: &mut Value, running: &Value) {
     let old = &running["metadata"]["annotations"];
     let new = &mut template["metadata"]["annotations"];
@@ -111,7 +115,7 @@ pub fn report_replicas(
     let mut text = format!("{ready} of {desired} pods are ready, {updated} are as declared");
     let all = status.conditions.unwrap_or_default();
     let find = |type_: &str| all.iter().find(|one| one.type_ == type_);
-    // The API server takes the Deployment and then none of its pods: a quota is full, or a policy forbids them.
+    // The API server accepted the Deployment but rejects its pods, because of a quota or a policy.
     let failure = find("ReplicaFailure").filter(|one| one.status == "True");
     if let Some(cause) = failure.and_then(|failure| failure.message.as_deref()) {
         text = format!("{text}; no more can be made: {cause}");
@@ -134,7 +138,7 @@ pub fn report_replicas(
     state["updatedReplicas"] = json!(updated);
 }
 
-/// Why pods of a Deployment cannot start.
+/// Returns the reasons why a Deployment's pods cannot start.
 ///
 /// Broken pods of an old ReplicaSet stay until their replacements are ready, and must not stall the
 /// rollout that repairs them.

@@ -8,7 +8,7 @@ use crate::conditions::find;
 use crate::node_pool::tests::{cluster, edge_pool};
 use crate::node_pool::{delivery, edge};
 
-/// The Deployment of an edge pool as the API server has it afterwards, with healthy pods.
+/// Returns an edge pool's Deployment as stored after applying it, with healthy pods.
 fn applied(spec: Value, image: &str, running: Option<&Deployment>, closed: bool) -> Deployment {
     let pool = edge_pool(spec);
     let mut wanted = edge::build(&pool, &cluster(), &edge::name(&pool, "mail"), image, "q:1");

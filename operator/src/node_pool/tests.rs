@@ -1,4 +1,4 @@
-//! The objects of pools as the API server would get them.
+//! Tests of the objects built for edge and delivery pools.
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::Deployment;
@@ -103,7 +103,7 @@ fn only_delivery_pods_get_the_sealing_key() {
     let named = edge_pool(json!({"hostname": "mx.example.org"}));
     let edges = [edge_pool(json!({})), named];
     let deployment = delivery::build(&pool, &cluster(), &name, "image:1", "q:7100", &edges);
-    // What its edges are called is nowhere else to be known.
+    // Delivery nodes learn the edges' names only from this flag.
     let own = argument(&deployment, "--own-names");
     assert_eq!(own.as_deref(), Some("front-edge.mail.svc,mx.example.org"));
     let alone = delivery::build(&pool, &cluster(), &name, "image:1", "q:7100", &[]);
@@ -116,7 +116,7 @@ fn only_delivery_pods_get_the_sealing_key() {
     assert_restricted(&deployment["spec"]["template"]);
 }
 
-/// With a field that they did not know, delivery nodes that kept an older image did not start any more.
+/// An unknown field would stop delivery nodes with an older image from starting.
 #[test]
 fn older_versions_can_read_the_delivery_pool_file() {
     let made = |egress: Value| {
@@ -138,7 +138,7 @@ fn older_versions_can_read_the_delivery_pool_file() {
     for variable in ["POSTROAD_IPV4_ONLY", "POSTROAD_SMART_HOST_ANY_CERTIFICATE"] {
         assert!(env.contains(variable), "{env}");
     }
-    // What was so before changes no pod.
+    // Settings that older versions support do not change the pod.
     let (file, env) =
         made(json!({"smartHost": {"host": "mx.test", "port": 25, "tls": "Required"}}));
     assert_eq!(file["smartHost"]["tls"], "Required");
@@ -184,7 +184,7 @@ fn user_labels_do_not_override_selector_labels() {
     );
 }
 
-/// Pods whose turn in an upgrade comes later look for it there.
+/// Pools that upgrade later read this annotation.
 #[test]
 fn image_annotation_cannot_be_overridden() {
     let template = json!({"podAnnotations": {(names::IMAGE): "other", "team": "mail"}});

@@ -1,5 +1,6 @@
-//! Whose turn it is in an upgrade. A new image goes to the queue first, then to delivery nodes, then to edges: those who ask
-//! are never newer than those who answer, and where the queue cannot go on, the others stay as they are.
+//! Orders upgrades. A new image goes to the queue first, then to delivery nodes, then to edges. So
+//! clients are never newer than their servers, and if the queue upgrade stalls, the other nodes are
+//! unchanged.
 
 use std::collections::BTreeSet;
 
@@ -19,13 +20,13 @@ use crate::queue_pool::is_ready;
 /// The image that a pool's nodes get now.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ImageChoice {
-    /// The one that is declared, or the one that they run.
+    /// The declared image, or the one currently running.
     pub image: String,
-    /// Why it is not the one that is declared.
+    /// Why the declared image is held back, if it is.
     pub wait_reason: Option<String>,
 }
 
-/// Whose nodes run a new image before those of a component get it.
+/// Returns the components that are upgraded before `component`.
 fn ahead_of(component: Component) -> &'static [Component] {
     match component {
         Component::Queue => &[],
@@ -34,7 +35,8 @@ fn ahead_of(component: Component) -> &'static [Component] {
     }
 }
 
-/// The image that the nodes of an edge or delivery pool get now, where `wanted` is declared for the cluster, which has this queue.
+/// Chooses the image for an edge or delivery pool. `wanted` is the cluster's declared image, and
+/// `queue` is its QueuePool.
 pub async fn choose_image(
     context: &Context,
     name: &PoolName,
@@ -70,7 +72,7 @@ pub async fn choose_image(
         let selected = ListParams::default().labels(&others.cluster_selector());
         ahead.extend(pods.list(&selected).await?.items);
     }
-    // Delivery nodes that outlive their pool get no other image.
+    // Ignore delivery nodes that outlive their pool, since they are never upgraded.
     ahead.retain(|pod: &Pod| {
         let label = |name: &str| pod.labels().get(name).map_or("", String::as_str);
         let delivers = label("app.kubernetes.io/component") == Component::Delivery.as_str();
@@ -80,15 +82,17 @@ pub async fn choose_image(
     Ok(decide(wanted, running, declared, &ahead))
 }
 
-/// What the operator declared for the pods of a Deployment. Not the container's image: clusters rewrite it to that of a mirror.
+/// Returns the image declared for a Deployment's pods. It reads the annotation, because clusters
+/// may rewrite the container's image to a mirror.
 pub fn image_of(deployment: &Deployment) -> Option<&str> {
     let template = deployment.spec.as_ref()?.template.metadata.as_ref()?;
     let image = template.annotations.as_ref()?.get(names::IMAGE)?;
     Some(image)
 }
 
-/// `running`: what the pool's pods are made with, if it has any. `ahead`: the pods of those whose turn is before; `declared`: how many
-/// they should be, since one that is made anew is not there for a moment.
+/// Chooses between the wanted and the running image. `running` is the pool's current image, if any.
+/// `ahead` are the pods that upgrade first. `declared` is their expected count, since a pod is
+/// briefly absent while it is recreated.
 fn decide(wanted: &str, running: Option<&str>, declared: usize, ahead: &[Pod]) -> ImageChoice {
     let old = running.filter(|running| *running != wanted);
     let ahead = ahead.iter().filter(|pod| !is_terminating_or_ended(pod));
@@ -114,7 +118,8 @@ fn is_ready_with_image(pod: &Pod, image: &str) -> bool {
     own.is_some_and(|own| own == image) && is_ready(pod)
 }
 
-/// It goes, or ended: an evicted pod stays as it failed until somebody clears it away.
+/// Returns whether a pod is terminating or has exited. An evicted pod stays Failed until it is
+/// deleted.
 fn is_terminating_or_ended(pod: &Pod) -> bool {
     let status = pod.status.as_ref();
     let phase = status.and_then(|status| status.phase.as_deref());
@@ -185,7 +190,7 @@ mod tests {
         assert!(text.ends_with("1 of 2 are not"), "{text}");
     }
 
-    /// The last queue pod was deleted and not made yet, and all others had it: delivery nodes went on before it came.
+    /// Delivery nodes must not upgrade while the last queue pod is deleted but not yet recreated.
     #[test]
     fn upgrade_waits_for_a_pod_being_recreated() {
         let new = || pod("new", true, json!({}));
@@ -202,7 +207,7 @@ mod tests {
         let over = [pod("old", true, goes), pod("old", false, failed)];
         assert!(!waits(Some("old"), &[[new(), new()], over].concat()));
         assert!(!waits(Some("old"), &[new(), new(), new()]));
-        // One that is to go, and did not yet.
+        // A surplus pod that is not terminating yet.
         assert!(waits(
             Some("old"),
             &[new(), new(), pod("old", true, json!({}))]

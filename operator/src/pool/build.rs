@@ -1,4 +1,4 @@
-//! The objects of a pool without disks, built from what was declared. Nothing here talks to anyone.
+//! Builds the Kubernetes objects of a diskless pool from its spec. Does no I/O.
 
 use std::net::{Ipv6Addr, TcpListener};
 use std::sync::LazyLock;
@@ -13,41 +13,42 @@ use crate::names::{
 use crate::ssa;
 use crate::template;
 
-/// The flag by which a node is told its queue.
+/// The flag that gives a node its queue's address.
 pub const QUEUE_FLAG: &str = "--queue";
-/// After the drain, for the end of the process itself.
+/// Extra grace time after the drain, for the process to exit.
 const SPARE_SECONDS: u32 = 10;
 
-/// What a pool's Deployment is made from.
+/// The inputs for building a pool's Deployment.
 pub struct DeploymentParams<'a> {
     /// Names and labels.
     pub name: &'a PoolName,
     /// Owner references.
     pub owners: Value,
-    /// As declared.
+    /// The declared number of replicas.
     pub replicas: i32,
-    /// Of the nodes.
+    /// The container image.
     pub image: &'a str,
     /// The program's arguments.
     pub args: Vec<String>,
     /// Ports by name.
     pub ports: Vec<(String, u16)>,
-    /// Volumes beyond certificates and the pool's resource.
+    /// Volumes in addition to the certificates and the pool's resource.
     pub volumes: Vec<Value>,
-    /// Their mounts.
+    /// The mounts of those volumes.
     pub mounts: Vec<Value>,
-    /// How long a leaving node may take.
+    /// How long a terminating node may drain.
     pub drain_seconds: u32,
-    /// How long it keeps accepting connections before that.
+    /// How long a terminating node keeps accepting connections before it drains.
     pub accept_seconds: u32,
-    /// What people want on top.
+    /// The user's pod template overrides.
     pub template: Template,
     /// The cluster, for its pull secrets.
     pub cluster: &'a RelayCluster,
 }
 
-/// A port on all addresses of a pod, IPv4 and IPv6. Nodes fall back to IPv4 on a kernel without IPv6, but those of the first release
-/// would not start there; so the operator's own kernel decides for the cluster.
+/// Returns the wildcard listen address for a port, covering IPv4 and IPv6. Nodes fall back to IPv4
+/// on a kernel without IPv6, but those of the first release would fail to start. So the operator's
+/// own kernel decides for the cluster.
 pub fn any_address(port: u16) -> String {
     static HAS_IPV6: LazyLock<bool> =
         LazyLock::new(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok());
@@ -55,7 +56,7 @@ pub fn any_address(port: u16) -> String {
     format!("{host}:{port}")
 }
 
-/// The Deployment.
+/// Builds a pool's Deployment.
 pub fn deployment(nodes: DeploymentParams<'_>) -> Value {
     let name = nodes.name.object();
     let linger = nodes.accept_seconds;
@@ -102,7 +103,7 @@ pub fn deployment(nodes: DeploymentParams<'_>) -> Value {
     })
 }
 
-/// The queue that the nodes of such pods are told.
+/// Returns the queue address in a pod's arguments.
 pub fn queue_of(pod: &PodSpec) -> Option<&str> {
     let args = pod
         .containers
@@ -112,7 +113,8 @@ pub fn queue_of(pod: &PodSpec) -> Option<&str> {
     args.nth(1).map(String::as_str)
 }
 
-/// At most one node of the pool is evicted at a time; `None` for a single node, whose budget could only be in the way.
+/// Builds a budget that allows one eviction at a time. Returns `None` for a single node, where a
+/// budget could only block evictions.
 pub fn disruption_budget(name: &PoolName, owners: &Value, replicas: i32) -> Option<Value> {
     (replicas > 1).then(|| {
         json!({
@@ -127,7 +129,7 @@ pub fn disruption_budget(name: &PoolName, owners: &Value, replicas: i32) -> Opti
     })
 }
 
-/// A resource as nodes read it from a file; JSON is YAML.
+/// Serializes a resource for the nodes' pool file. JSON is valid YAML.
 pub fn document(kind: &str, namespace: &str, name: &str, spec: &Value) -> String {
     let document = json!({
         "apiVersion": resource::API_VERSION, "kind": kind,
@@ -136,8 +138,8 @@ pub fn document(kind: &str, namespace: &str, name: &str, spec: &Value) -> String
     ssa::without_nulls(document).to_string()
 }
 
-/// The ConfigMap with the pool's own resource, which its nodes read as a file. `files`: the pool for ever newer programs; one is left out
-/// where it says the same as that before it.
+/// Builds the ConfigMap with the pool's resource, which nodes read as a file. `files` has one entry
+/// per node version, oldest first. An entry equal to its predecessor is omitted.
 pub fn pool_file(name: &PoolName, owners: &Value, files: &[String]) -> Value {
     let mut data = json!({POOL_FILE: files[0]});
     for (file, pair) in NEWER_POOL_FILES.into_iter().zip(files.windows(2)) {
@@ -152,7 +154,8 @@ pub fn pool_file(name: &PoolName, owners: &Value, files: &[String]) -> Value {
     })
 }
 
-/// Certificate, key and what is trusted in one directory. Never by subPath: such a file is never updated.
+/// Builds a volume with the node's certificate, key and trust bundle in one directory. Never mount
+/// it by subPath, because such files are not updated.
 pub fn pki_volume(cluster: &str, leaf: &str) -> Value {
     json!({"name": "pki", "projected": {"defaultMode": 0o440, "sources": [
         {"configMap": {"name": names::ca_bundle(cluster), "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
@@ -162,13 +165,13 @@ pub fn pki_volume(cluster: &str, leaf: &str) -> Value {
     ]}})
 }
 
-/// What a node asks for when nobody says how much: so little that it always finds a place, and enough not to be the first
-/// that a crowded Kubernetes node ends, as pods that ask for nothing are.
+/// Returns the default resource requests. They are small enough to always be schedulable, and keep
+/// the pod from being evicted first, as pods without requests are.
 fn default_resources() -> Value {
     json!({"requests": {"cpu": "100m", "memory": "128Mi"}})
 }
 
-/// The one container of every node.
+/// Builds a node's only container.
 pub fn container(image: &str, args: &[String], template: &Template) -> Value {
     let probe = |path: &str, period: u32, failures: u32| {
         json!({
@@ -188,12 +191,12 @@ pub fn container(image: &str, args: &[String], template: &Template) -> Value {
             "capabilities": {"drop": ["ALL"]},
         },
         "readinessProbe": probe("/readyz", 2, 2),
-        // Loops that stand still for a minute and a half will not turn again by themselves.
+        // A loop that has been stuck for 90 seconds will not recover by itself.
         "livenessProbe": probe("/livez", 15, 6),
     })
 }
 
-/// The pod around a container, as pod security `restricted` wants it.
+/// Builds a pod that meets the `restricted` Pod Security Standard.
 pub fn pod(
     cluster: &RelayCluster,
     name: &PoolName,
@@ -203,7 +206,7 @@ pub fn pod(
 ) -> Value {
     let mut labels: Map<String, Value> = name.labels();
     for (label, value) in template.pod_labels.iter().flatten() {
-        // The operator's own labels choose the pods: nobody replaces one.
+        // The operator's labels select the pods, so users cannot override them.
         labels.entry(label).or_insert_with(|| json!(value));
     }
     let image = container["image"].clone();

@@ -11,19 +11,20 @@ use crate::conditions::{Conditions, Reason};
 use crate::names::IGNORE_WINDOWS;
 
 const CONDITION: &str = "MaintenanceWindowOpen";
-/// Days searched in each direction: a window recurs weekly and lasts at most a week, and clocks may change meanwhile.
+/// Days searched in each direction: a window recurs weekly and lasts at most a week, and clocks may
+/// change meanwhile.
 const SEARCH_DAYS: i64 = 8;
 
 /// The windows of a cluster at one moment.
 #[derive(Debug, Default)]
 pub struct Schedule {
-    /// Why restarts have to wait; `None`: they need not.
+    /// Why restarts must wait, or `None` if they are allowed.
     pub closed: Option<String>,
     /// When the next window opens.
     pub next: Option<Timestamp>,
     /// When a window next opens or closes.
     changes: Option<Timestamp>,
-    /// What is wrong with a window. Such a window never opens.
+    /// The error of an invalid window. Such a window never opens.
     invalid: Option<String>,
 }
 
@@ -59,13 +60,14 @@ impl Schedule {
         schedule
     }
 
-    /// Shortens a pause so that it ends when a window opens or closes.
+    /// Shortens a requeue delay so that it ends when a window opens or closes.
     pub fn limit(&self, pause: Duration, now: Timestamp) -> Duration {
         let until = |time: Timestamp| time.duration_since(now).unsigned_abs();
         self.changes.map_or(pause, until).min(pause)
     }
 
-    /// Sets the condition of a cluster that has windows. An invalid window makes the cluster not ready.
+    /// Sets the condition of a cluster that has windows. An invalid window makes the cluster not
+    /// ready.
     pub fn report(&self, conditions: &mut Conditions<'_>) {
         if let Some(text) = &self.invalid {
             conditions.set(CONDITION, self.closed.is_none(), Reason::Invalid, text);

@@ -1,4 +1,5 @@
-//! The parts that edge, delivery and queue pools share: their pods, their certificates, and refusals by the API server.
+//! The parts that edge, delivery and queue pools share: their pods, their certificates, and
+//! refusals by the API server.
 
 use kube::api::{Api, ListParams};
 use proto::Role;
@@ -20,7 +21,7 @@ pub mod status;
 #[cfg(test)]
 pub mod tests;
 
-/// The certificate of a pool's nodes, made anew in time.
+/// Issues or renews the certificate of a pool's nodes when due.
 pub async fn renew_leaf(
     context: &Context,
     name: &PoolName,
@@ -46,7 +47,8 @@ pub async fn renew_leaf(
     Ok(())
 }
 
-/// Image of a cluster's nodes: what it says, else what it ran before, so that a new operator alone replaces no pod.
+/// Returns a cluster's node image: from the spec, else from the status, else the default. So
+/// upgrading only the operator replaces no pod.
 pub fn image_of(cluster: &RelayCluster, default_image: &str) -> String {
     let running = cluster
         .status
@@ -56,7 +58,7 @@ pub fn image_of(cluster: &RelayCluster, default_image: &str) -> String {
     image.unwrap_or_else(|| default_image.to_owned())
 }
 
-/// All objects of a kind in the cluster's namespace that belong to it, the oldest first.
+/// Lists the objects of a kind in the namespace that belong to the cluster, oldest first.
 pub async fn list_in_cluster<K>(
     context: &Context,
     namespace: &str,

@@ -1,5 +1,6 @@
-//! What the API server does not take: a pod with a toleration that is none, more than a quota has room for, what a policy forbids.
-//! Trying again changes nothing of it, so people hear it where they look: in the object's status, and by an event.
+//! Handles objects that the API server rejects, for example because of an invalid toleration, a
+//! quota or a policy. Retrying does not help, so the error is reported in the object's status and
+//! as an event.
 
 use kube::Resource;
 use kube::core::Status;
@@ -9,30 +10,31 @@ use crate::conditions::{Conditions, Reason, has_message};
 use crate::context::Context;
 use crate::error::Error;
 
-/// A longer message, a list of a hundred faults perhaps, helps nobody; the API server takes 32,768 characters of a condition.
+/// Maximum message size in bytes. Longer messages are not useful, and the API server limits a
+/// condition's message to 32,768 characters.
 const TEXT_BYTES_MAX: usize = 4096;
-/// How a message begins by which server-side apply refuses a field that it does not know or that has another type: with 500
-/// (kubernetes#122480), as if the fault were the server's.
+/// Prefix of the server-side apply error for an unknown or mistyped field. It comes with status
+/// 500, as if it were a server fault (kubernetes#122480).
 pub(super) const NO_SUCH_FIELD: &str = "failed to create typed patch object";
 
-/// A refusal, as it is told.
+/// A rejection by the API server, as reported to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// Whether what is declared is wrong, or is not allowed.
+    /// Whether the spec is invalid or not allowed.
     pub reason: Reason,
-    /// What the API server said.
+    /// The error message.
     pub text: String,
 }
 
 impl Refusal {
-    /// `None`: it is another error, which may pass by itself.
+    /// Classifies an error. Returns `None` for other errors, which may be transient.
     pub fn from_error(error: &Error) -> Option<Refusal> {
         let (reason, text) = match error {
             Error::Api(kube::Error::Api(status)) => {
                 let text = format!("the API server refuses it: {}", status.message);
                 (reason(status)?, text)
             }
-            // The only part of a pool's objects that is not ours comes from a template.
+            // The template is the only user-provided part of a pool's objects.
             Error::Object(problem) => {
                 let text = format!("no pod can be made of what template says: {problem}");
                 (Reason::Invalid, text)
@@ -43,7 +45,8 @@ impl Refusal {
         Some(Refusal { reason, text })
     }
 
-    /// Like [`Refusal::from_error`], and also what the operator itself refuses, such as overwriting somebody else's Secret.
+    /// Like [`Refusal::from_error`], but also covers the operator's own rejections, such as not
+    /// overwriting a foreign Secret.
     pub fn including_own(error: &Error) -> Option<Refusal> {
         match error {
             Error::Refused(text) => Some(Refusal {
@@ -54,7 +57,7 @@ impl Refusal {
         }
     }
 
-    /// By an event, unless one of the conditions that stand there says the same already.
+    /// Publishes a warning event, unless an existing condition already has the same message.
     pub async fn warn<K>(&self, context: &Context, object: &K, before: &[Condition])
     where
         K: Resource<DynamicType = ()>,
@@ -68,7 +71,8 @@ impl Refusal {
     }
 }
 
-/// What is wrong with the declaration (422), and what somebody may still allow (403). Anything else is no refusal.
+/// Maps an invalid spec (422) or a forbidden one (403) to a reason. Other errors are not
+/// rejections.
 fn reason(status: &Status) -> Option<Reason> {
     match status.code {
         400 | 422 => Some(Reason::Invalid),
@@ -78,7 +82,7 @@ fn reason(status: &Status) -> Option<Reason> {
     }
 }
 
-/// At most so many octets of a text.
+/// Truncates text to at most this many bytes, at a character boundary.
 fn truncate(text: &str, max_bytes: usize) -> &str {
     let mut end = text.len().min(max_bytes);
     while !text.is_char_boundary(end) {
@@ -87,8 +91,9 @@ fn truncate(text: &str, max_bytes: usize) -> &str {
     &text[..end]
 }
 
-/// Tells people of a refusal, and gives the error back: after the status is written it makes the controller pause, longer each time.
-/// Any other failure is returned as one.
+/// Reports a rejection in the conditions and as an event, and returns it as `Ok(Some(error))`. The
+/// caller writes the status and then fails with it, which triggers backoff. Other errors are
+/// returned as `Err`.
 pub async fn report<K>(
     context: &Context,
     object: &K,
@@ -106,7 +111,7 @@ where
         return Err(error);
     };
     refusal.warn(context, object, before).await;
-    // What runs, runs on; but it is not what is declared.
+    // Running pods keep running, but they do not match the spec.
     for type_ in ["Accepted", "Ready"] {
         conditions.set(type_, false, refusal.reason, refusal.text.clone());
     }

@@ -20,9 +20,9 @@ const SCHEDULING_GRACE: SignedDuration = SignedDuration::from_mins(4);
 pub const START_DEADLINE: SignedDuration = SignedDuration::from_mins(10);
 /// A container that ran for less than this has crashed. The kubelet resets its back-off after it.
 const STABLE_RUN: SignedDuration = SignedDuration::from_mins(10);
-/// Characters quoted from a message of Kubernetes, so that the remedy is not cut off.
+/// Maximum characters quoted from a Kubernetes message, so that the remedy is not cut off.
 const QUOTED_CHARACTERS_MAX: usize = 500;
-/// Further pods that are named for the same reason.
+/// Maximum number of additional pods named for the same reason.
 const NAMED_MAX: usize = 4;
 
 /// Why one pod cannot start.
@@ -32,7 +32,7 @@ pub struct Obstacle {
     reason: Reason,
     /// The cause and the remedy.
     text: String,
-    /// The grace period is over.
+    /// Whether the grace period has expired.
     stalls: bool,
 }
 
@@ -79,7 +79,8 @@ impl Obstacle {
         })
     }
 
-    /// Marks the pod as one that is being replaced, which may be the repair.
+    /// Keeps the obstacle from stalling the pool if the pod is being replaced, since that may fix
+    /// it.
     pub fn outdated_if(mut self, outdated: bool) -> Obstacle {
         self.stalls &= !outdated;
         self

@@ -6,13 +6,13 @@ use super::*;
 use crate::conditions::find;
 
 const START: &str = "1970-01-01T00:00:00Z";
-/// What the scheduler says of a claim that nothing provisions.
+/// The scheduler's message for a claim that nothing provisions.
 pub const UNBOUND: &str =
     "0/3 nodes are available: pod has unbound immediate PersistentVolumeClaims.";
-/// What it says of a pod that requests too much.
+/// The scheduler's message for a pod that requests too much CPU.
 pub const NO_CPU: &str = "0/3 nodes are available: 3 Insufficient cpu.";
 
-/// A pod that was created at second 0 and that the scheduler refuses.
+/// Returns an unschedulable pod created at second 0.
 pub fn pending(message: &str) -> Value {
     let refused = json!({"type": "PodScheduled", "status": "False", "message": message});
     json!({
@@ -50,7 +50,7 @@ fn obstacle(pod: &Value, claim: &Value, second: i64) -> Option<Obstacle> {
     )
 }
 
-/// Whether the pool is stalled, with the reason and the message.
+/// Returns whether the pool is stalled, with the reason and message of `Ready`.
 fn summary(obstacles: Vec<Obstacle>) -> (bool, String, String) {
     let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
     conditions.set("Ready", false, Reason::Working, "0 of 2");
@@ -145,7 +145,7 @@ fn a_crash_loop_is_told_apart_from_a_pod_that_only_waits() {
     let running = json!({"running": {"startedAt": "1970-01-01T00:05:00Z"}});
     let restarted = started(running.clone(), exit("Error"));
     assert_eq!(stalls(&restarted, 301), Some(true));
-    // It stays up, and is not ready for another reason.
+    // The container stays up, and is not ready for another reason.
     assert_eq!(stalls(&restarted, 3600), None);
     let exited = started(json!({"terminated": exit("Error")}), exit("Error"));
     assert_eq!(stalls(&exited, 301), Some(true));

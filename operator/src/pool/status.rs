@@ -1,4 +1,4 @@
-//! What the statuses of all pools have in common, and what follows from them for their cluster.
+//! Status fields shared by all pools, and their aggregation into the cluster's status.
 
 use kube::api::Api;
 use kube::core::object::HasStatus;
@@ -12,10 +12,11 @@ use super::refusal::NO_SUCH_FIELD;
 use crate::conditions::{Conditions, Reason, find, is_true};
 use crate::ssa::{self, Controller};
 
-/// The field by which a cluster knows that a pool has seen its spec.
+/// The status field with the cluster generation that a pool has observed.
 pub const CLUSTER_GENERATION: &str = "observedClusterGeneration";
 
-/// Writes a pool's status. Where the definitions are older than the operator, it leaves out the fields that they lack.
+/// Writes a pool's status. If the CRDs are older than the operator, omits the fields that they
+/// lack.
 pub async fn write<K>(
     api: &Api<K>,
     controller: Controller,
@@ -49,7 +50,7 @@ pub struct PoolState {
 }
 
 impl PoolState {
-    /// Reads it from a pool.
+    /// Extracts the state from a pool.
     pub fn from_pool<K>(pool: &K) -> PoolState
     where
         K: Resource<DynamicType = ()> + HasStatus,
@@ -63,7 +64,8 @@ impl PoolState {
         }
     }
 
-    /// A change of the cluster does not raise the pool's generation, so a stale `Ready` of the pool would look current.
+    /// Returns whether the status reflects the latest specs of both pool and cluster. A cluster
+    /// change does not bump the pool's generation, so a stale `Ready` would otherwise look current.
     fn is_current(&self, cluster: &RelayCluster) -> bool {
         let seen = self.observed_cluster_generation;
         self.observed_generation == self.generation
@@ -71,7 +73,8 @@ impl PoolState {
     }
 }
 
-/// Makes a cluster not ready, progressing or degraded when one of its pools is. Every stalled pool is named, or else the first such pool.
+/// Makes a cluster not ready, progressing or degraded when one of its pools is. Every stalled pool
+/// is named, or else the first such pool.
 pub fn aggregate(cluster: &RelayCluster, pools: &[PoolState], conditions: &mut Conditions<'_>) {
     let first = |type_: &str, holds: bool| {
         let mut current = pools.iter().filter(|pool| pool.is_current(cluster));
@@ -106,7 +109,8 @@ mod tests {
 
     use super::*;
 
-    /// A pool of generation 2 whose status is about these generations of itself and of the cluster.
+    /// Returns a pool of generation 2 whose status has observed these generations of the pool and
+    /// the cluster.
     fn pool(own: i64, cluster: i64, reason: Reason) -> PoolState {
         let mut conditions = Conditions::new(&[], Some(own), Timestamp::UNIX_EPOCH);
         conditions.set("Ready", reason == Reason::AsDeclared, reason, "why");

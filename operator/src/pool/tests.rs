@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-/// What pod security `restricted` asks of every pod.
+/// Asserts that a pod meets the `restricted` Pod Security Standard.
 pub fn assert_restricted(pod: &Value) {
     let spec = &pod["spec"];
     assert_eq!(spec["securityContext"]["runAsNonRoot"], true);

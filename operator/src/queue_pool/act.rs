@@ -1,4 +1,5 @@
-//! Does one step. Each may be done twice: what was done already is found so, or refused without harm.
+//! Executes one planned step. Steps are idempotent: a repeated step is detected as done or
+//! harmlessly rejected.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,7 @@ use crate::pki::{self, LeafRequest};
 use crate::ssa::{self, Controller};
 use crate::{fail_point, gitops};
 
-/// Does it.
+/// Executes `step`.
 pub async fn execute_step(
     context: &Context,
     parts: &PoolInputs<'_>,
@@ -49,7 +50,8 @@ pub async fn execute_step(
         Step::CreatePod { node } => {
             renew_leaf(context, parts, *node, ca).await?;
             let claim = seen.observed.claims.get(node);
-            // Before the pod: whoever dies in between leaves a mark too many, and all first claims are there by now.
+            // Mark the claim before creating the pod. A crash in between only leaves an extra mark,
+            // and all initial claims exist by now.
             if claim.is_some_and(|claim| !claim.used) {
                 annotate_claim(parts, &claims, *node, names::USED).await?;
                 fail_point::after("claim-marked");
@@ -101,7 +103,7 @@ pub async fn execute_step(
     }
 }
 
-/// Makes a pod in the place of one that ended for good.
+/// Replaces a pod that has terminated permanently.
 async fn replace(
     context: &Context,
     parts: &PoolInputs<'_>,
@@ -120,7 +122,7 @@ async fn replace(
     );
     context.warn(parts.pool, "PodEnded", text).await;
     renew_leaf(context, parts, node, ca).await?;
-    // That very one: another of its name may run.
+    // Delete by UID, because another pod with the same name may be running.
     let params = DeleteParams::background().preconditions(Preconditions {
         uid: ended.uid(),
         resource_version: None,
@@ -130,14 +132,15 @@ async fn replace(
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => {}
         Err(error) => return Err(error.into()),
     }
-    // One that ended goes at once, as a rule; else the next look makes the new one.
+    // A terminated pod usually disappears immediately. Otherwise the next reconcile creates the new
+    // one.
     match create(pods, &pod_of(context, parts, seen, node), "pod-created").await {
         Err(Error::Refused(_)) => Ok(()),
         outcome => outcome,
     }
 }
 
-/// The pod of a node, as it is declared now.
+/// Builds a node's pod from the current spec.
 fn pod_of(
     context: &Context,
     parts: &PoolInputs<'_>,
@@ -151,14 +154,15 @@ fn pod_of(
     pod
 }
 
-/// A pod of this node is made anew when the present one has gone: the queue has the node, or does not say.
+/// Returns whether the node's pod will be recreated after deletion: it has a claim, and the queue
+/// lists the node or does not respond.
 fn will_be_recreated(seen: &PoolSnapshot, node: u64) -> bool {
     let queue = seen.observed.queue.as_ref();
     let known = queue.is_none_or(|queue| queue.members.contains_key(&node));
     known && seen.observed.claims.contains_key(&node)
 }
 
-/// The queue's no is an answer; that it gave none is a failure.
+/// Maps a queue response to a result, distinguishing a rejection from a failed call.
 fn check_response(response: Result<String, CallError>, write: &str) -> Result<(), Error> {
     match response {
         Ok(text) => {
@@ -171,7 +175,8 @@ fn check_response(response: Result<String, CallError>, write: &str) -> Result<()
     }
 }
 
-/// Creates what must not be there yet. What is there all the same was not among this pool's own when it was looked at.
+/// Creates an object that must not exist yet. An existing one was not among this pool's objects
+/// when they were listed.
 async fn create<K>(api: &Api<K>, object: &serde_json::Value, write: &str) -> Result<(), Error>
 where
     K: Clone + serde::de::DeserializeOwned + serde::Serialize + std::fmt::Debug,
@@ -190,7 +195,8 @@ where
     }
 }
 
-/// The claim of a node that left: deleted, or marked, so that nobody takes it for one of a member.
+/// Deletes the claim of a removed node, or marks it as retired so that it is not mistaken for a
+/// member's.
 async fn retire(
     parts: &PoolInputs<'_>,
     claims: &Api<PersistentVolumeClaim>,
@@ -203,7 +209,7 @@ async fn retire(
     annotate_claim(parts, claims, node, names::RETIRED).await
 }
 
-/// Notes on the claim of a node what became of it.
+/// Sets an annotation on a node's claim.
 async fn annotate_claim(
     parts: &PoolInputs<'_>,
     claims: &Api<PersistentVolumeClaim>,
@@ -225,7 +231,8 @@ fn is_member(seen: &PoolSnapshot, node: u64) -> bool {
     })
 }
 
-/// The label by which the disruption budget counts follows what the queue says, and the autoscaler's annotation follows the spec.
+/// Syncs each pod's member label, which the disruption budget counts, with the queue, and its
+/// autoscaler annotation with the spec.
 pub async fn label_members(
     context: &Context,
     parts: &PoolInputs<'_>,
@@ -258,7 +265,7 @@ pub async fn label_members(
     Ok(())
 }
 
-/// Protects the claims that an older operator made from pruning.
+/// Protects claims created by an older operator from pruning.
 pub async fn protect_claims(
     context: &Context,
     parts: &PoolInputs<'_>,
@@ -272,8 +279,8 @@ pub async fn protect_claims(
     Ok(())
 }
 
-/// Claims that ask for less than is declared ask for more. Says what stands in the way, for people: a volume can grow only where
-/// its storage class lets it.
+/// Expands claims that are smaller than declared. Returns a message if one cannot grow, for example
+/// because its storage class does not allow it.
 pub async fn grow_volumes(
     context: &Context,
     parts: &PoolInputs<'_>,
@@ -317,7 +324,7 @@ pub async fn grow_volumes(
     Ok(None)
 }
 
-/// Certificates of all nodes that have a pod, made anew in time; says when each ends.
+/// Renews the certificates of all nodes with a pod when due, and returns their expiry times.
 pub async fn renew_leaves(
     context: &Context,
     parts: &PoolInputs<'_>,

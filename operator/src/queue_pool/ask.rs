@@ -1,5 +1,5 @@
-//! What the queue says of itself. The control group's leader knows all of it; without one each node still tells of its own
-//! copies, which is enough to say what is wrong and too little to change anything.
+//! Queries the queue's state. The control group's leader knows all of it. Without a leader, each
+//! node still reports its own replicas, which is enough to diagnose but not to make changes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,78 +7,79 @@ use std::time::Duration;
 use proto::client::AdminClient;
 use proto::v1::{MemberNode, MembersResponse, NodeStatus};
 
-/// A queue that does not answer by then does not answer: the next look is not far.
+/// Timeout for queue requests. It is short because the next reconcile follows soon.
 const TIMEOUT: Duration = Duration::from_secs(4);
-/// Entries that a copy may lack while it is still in step: what is on its way under load.
+/// Maximum lag in log entries for a replica to count as in sync. It allows for entries in flight
+/// under load.
 const IN_SYNC_LAG_MAX: u64 = 10_000;
 
-/// The queue as it says.
+/// The state that the queue reports.
 #[derive(Clone, Debug, Default)]
 pub struct QueueReport {
-    /// Its nodes by id.
+    /// The queue nodes, by id.
     pub nodes: BTreeMap<u64, Node>,
-    /// Raft groups, the control group included.
+    /// The number of Raft groups, including the control group.
     pub groups: usize,
-    /// Those that somebody leads.
+    /// The number of groups with a leader.
     pub with_leader: usize,
-    /// Those with all their copies in step.
+    /// The number of groups whose replicas are all in sync.
     pub in_sync: usize,
     /// The voters of each group; empty without an overview.
     pub voters: Vec<Vec<u64>>,
-    /// What only the leader of the control group knows; `None` while there is none.
+    /// Information that only the control group's leader has. `None` while there is no leader.
     pub overview: Option<Overview>,
 }
 
 /// See [`QueueReport::overview`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Overview {
-    /// No id up to this one may be given to another disk.
+    /// The highest node id used. No id up to this one may be given to another disk.
     pub highest_node: u64,
-    /// Copies of each group.
+    /// The number of replicas of each group.
     pub replication_factor: u32,
-    /// Steps until every group is where it should be.
+    /// The number of replica moves until every group is at its target placement.
     pub moves_left: u32,
 }
 
-/// Where a node is in its life.
+/// A node's membership state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MemberStage {
-    /// Added, and not heard of yet.
+    /// Added, but has not reported yet.
     Joining,
-    /// It says that it is there.
+    /// The node is reporting.
     Ready,
-    /// It says nothing.
+    /// The node is not reporting.
     #[default]
     Silent,
-    /// It was told to go.
+    /// The node is being removed.
     Leaving,
 }
 
 /// A queue node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Node {
-    /// Where it is in its life.
+    /// The node's membership state.
     pub stage: MemberStage,
-    /// Not heard of for so long.
+    /// Time since the node last reported, in milliseconds.
     pub silent_ms: u64,
-    /// It was asked not to lead.
+    /// Whether the node was asked not to lead any group.
     pub avoids_leadership: bool,
-    /// Of its program; empty: not known.
+    /// The node's software version. Empty if unknown.
     pub version: String,
-    /// Where it is, as it says itself; empty: not known.
+    /// The zone that the node reports. Empty if unknown.
     pub zone: String,
-    /// The machine that it runs on; empty: not known.
+    /// The machine that the node runs on. Empty if unknown.
     pub machine: String,
-    /// Copies that it holds.
+    /// The number of replicas that the node holds.
     pub groups: usize,
-    /// Groups that it leads.
+    /// The number of groups that the node leads.
     pub leads: usize,
 }
 
-/// Asks the control group's leader; when nobody leads it, each node.
+/// Queries the control group's leader, or each node if there is no leader.
 ///
 /// # Errors
-/// Why no node answered.
+/// Fails if no node responds.
 pub async fn query_queue(admin: &AdminClient) -> Result<QueueReport, String> {
     if let Ok(Ok(members)) = tokio::time::timeout(TIMEOUT, admin.members()).await {
         return Ok(from_members(&members));
@@ -100,7 +101,7 @@ pub async fn query_queue(admin: &AdminClient) -> Result<QueueReport, String> {
     }
 }
 
-/// The answer of the control group's leader.
+/// Converts the response of the control group's leader.
 fn from_members(members: &MembersResponse) -> QueueReport {
     let node = |node: &MemberNode| Node {
         stage: match node.state.as_str() {
@@ -141,7 +142,8 @@ fn from_members(members: &MembersResponse) -> QueueReport {
     }
 }
 
-/// Each node tells of all nodes and of its own copies; leaders tell how far their followers are.
+/// Merges the nodes' individual statuses. Each node lists all nodes and its own replicas, and
+/// leaders report their followers' progress.
 fn merge_statuses(answered: &[NodeStatus]) -> QueueReport {
     let mut answer = QueueReport::default();
     for status in answered {

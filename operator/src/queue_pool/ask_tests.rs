@@ -1,4 +1,4 @@
-//! What the queue says of itself, as the planner sees it.
+//! Tests of how the queue's reports are interpreted.
 
 use proto::v1::{GroupStatus, MemberGroup, NodeAddress, ReplicaProgress};
 

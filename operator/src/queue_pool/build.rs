@@ -1,4 +1,4 @@
-//! The objects of a queue pool, built from what was declared. Nothing here talks to anyone.
+//! Builds the Kubernetes objects of a queue pool from its spec. Does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -13,18 +13,18 @@ use crate::pool::build;
 use crate::ssa;
 use crate::template;
 
-/// A queue node gives its leaderships away and flushes; that takes seconds.
+/// Termination grace period. A queue node needs seconds to hand over leadership and flush.
 const GRACE_SECONDS: u32 = 60;
 
-/// What the objects of one queue pool are made from.
+/// The inputs for building a queue pool's objects.
 pub struct PoolInputs<'a> {
-    /// As declared.
+    /// The QueuePool resource.
     pub pool: &'a QueuePool,
-    /// Its cluster.
+    /// The pool's cluster.
     pub cluster: &'a RelayCluster,
     /// Names and labels.
     pub name: &'a PoolName,
-    /// Of the nodes.
+    /// The container image.
     pub image: &'a str,
     /// Id of the queue.
     pub cluster_id: &'a str,
@@ -40,9 +40,9 @@ pub fn name(pool: &QueuePool, namespace: &str) -> PoolName {
     }
 }
 
-/// The Services: one for clients, and one that gives each pod a name. Both know pods that are not ready: the first election needs
-/// the names of all, and no node is ready while a single shard has no leader, when those who look for the others must still
-/// find somebody to ask.
+/// Builds the client Service and the headless Service that gives each pod a DNS name. Both include
+/// pods that are not ready. The first election needs all names, and one leaderless shard makes
+/// every node unready while clients must still reach the other shards.
 pub fn services(pool: &QueuePool, name: &PoolName) -> [Value; 2] {
     let service = |service: &str, mut spec: Value| {
         spec["ipFamilyPolicy"] = json!("PreferDualStack");
@@ -71,13 +71,14 @@ pub fn services(pool: &QueuePool, name: &PoolName) -> [Value; 2] {
     ]
 }
 
-/// One node may be away, as a number that the operator keeps: the disruption controller would count from `spec.replicas`,
-/// which is wrong while nodes come and go. `None` for a single node, whose budget could only be in the way.
+/// Builds a budget that allows one node to be down. It uses an absolute number, because the
+/// disruption controller would count from `spec.replicas`, which is wrong during scaling. Returns
+/// `None` for a single node, where a budget could only block evictions.
 ///
-/// A node is ready while it knows a leader of every group, so one that is cut off from the others is not counted on.
+/// A node is ready while it knows a leader of every group, so a partitioned node does not count.
 ///
-/// Nodes that are not ready may go only while the others are as many as they should be: while a group has no leader none is
-/// ready, and all of them are needed. One that never started is `Pending` and goes always.
+/// Unready nodes may be evicted only while the budget is met: while a group has no leader, no node
+/// is ready and all are needed. A pod that never started is `Pending` and can always be evicted.
 pub fn disruption_budget(pool: &QueuePool, name: &PoolName, members: usize) -> Option<Value> {
     let mut selector = name.selector();
     selector.insert(names::MEMBER.into(), json!("joined"));
@@ -94,8 +95,9 @@ pub fn disruption_budget(pool: &QueuePool, name: &PoolName, members: usize) -> O
     })
 }
 
-/// Volume claim of a node. It belongs to nobody, whatever `whenDeleted` says: that may change, and whoever collects garbage
-/// does not wait for a finalizer. `finalizer` takes it away when the pool goes, if it is to go then.
+/// Builds a node's volume claim. It has no owner regardless of `whenDeleted`, because that setting
+/// may change and the garbage collector does not wait for a finalizer. `finalizer` deletes the
+/// claim with the pool if required.
 pub fn claim(inputs: &PoolInputs<'_>, node: u64, initial: Option<&BTreeSet<u64>>) -> Value {
     let storage = &inputs.pool.spec.storage;
     let mut labels = inputs.name.labels();
@@ -119,8 +121,8 @@ pub fn claim(inputs: &PoolInputs<'_>, node: u64, initial: Option<&BTreeSet<u64>>
     claim
 }
 
-/// Digest of what people can see of a pod: another one makes a new pod. What a newer operator writes differently is not in it,
-/// so that an operator's upgrade alone replaces no pod.
+/// Hashes the user-visible pod settings. A different hash replaces the pod. Operator-generated
+/// details are excluded, so upgrading only the operator replaces no pod.
 pub fn hash(inputs: &PoolInputs<'_>) -> String {
     let template = template::merge(&inputs.cluster.spec.template, &inputs.pool.spec.template);
     let seen = json!({
@@ -131,8 +133,9 @@ pub fn hash(inputs: &PoolInputs<'_>) -> String {
     names::digest(&seen.to_string())
 }
 
-/// Whether the cluster autoscaler may evict the pods, within the disruption budget. Unless told so, it leaves pods of a custom
-/// controller alone. Evicting the only copy of a shard would interrupt mail.
+/// Returns whether the cluster autoscaler may evict the pods, within the disruption budget. By
+/// default it does not evict pods of a custom controller. Evicting the only replica of a shard
+/// would interrupt mail.
 pub fn safe_to_evict(inputs: &PoolInputs<'_>) -> String {
     let template = template::merge(&inputs.cluster.spec.template, &inputs.pool.spec.template);
     let declared = template
@@ -142,7 +145,8 @@ pub fn safe_to_evict(inputs: &PoolInputs<'_>) -> String {
     declared.unwrap_or_else(|| (inputs.pool.spec.replication_factor > 1).to_string())
 }
 
-/// Pod of a node. `initial` is the list of the first nodes if it is one of them: only such a node may begin on an empty disk.
+/// Builds a node's pod. `initial` lists the initial members if this node is one of them. Only those
+/// may bootstrap on an empty disk.
 pub fn pod(
     inputs: &PoolInputs<'_>,
     node: u64,
@@ -155,7 +159,8 @@ pub fn pod(
         Some(initial) => (initial.clone(), "new"),
         None => (BTreeSet::from([node]), "existing"),
     };
-    // The queue begins with as many nodes as copies. Their number may change later: the queue itself is told then, and knows.
+    // The queue starts with as many nodes as replicas. Later changes to the replication factor are
+    // sent to the queue, which stores them.
     let copies = initial.map_or(1, BTreeSet::len);
     let list: Vec<String> = list
         .iter()
@@ -191,7 +196,8 @@ pub fn pod(
         {"name": "pki", "mountPath": PKI_DIR, "readOnly": true},
         {"name": "data", "mountPath": DATA_DIR},
     ]);
-    // From Kubernetes 1.35 on a pod gets this label of the node that it is bound to; before, and where there are none, it is empty.
+    // Since Kubernetes 1.35, a pod inherits this label from its node. On older versions, or without
+    // zones, the value is empty.
     let zone = format!("metadata.labels['{}']", names::ZONE);
     container["env"] = json!([
         {"name": "POSTROAD_ZONE", "valueFrom": {"fieldRef": {"fieldPath": zone}}},
@@ -213,14 +219,16 @@ pub fn pod(
     }
     pod["metadata"]["annotations"][names::TEMPLATE_HASH] = json!(hash(inputs));
     pod["metadata"]["annotations"][names::SAFE_TO_EVICT] = json!(safe_to_evict(inputs));
-    // The scheduler ignores the spread constraints on machines without a zone label. A preference leaves no pod Pending.
+    // The scheduler ignores the spread constraints on machines without a zone label. A preference
+    // leaves no pod Pending.
     let apart = &mut pod["spec"]["affinity"]["podAntiAffinity"];
     if apart.is_null() {
         *apart = json!({"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": {
             "topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": inputs.name.selector()},
         }}]});
     }
-    // Both, or the pod has no name in the DNS and the first election never ends.
+    // Both fields are needed for the pod's DNS name, without which the first election never
+    // completes.
     pod["spec"]["hostname"] = json!(pod_name);
     pod["spec"]["subdomain"] = json!(names::queue_peers(pool));
     pod["spec"]["terminationGracePeriodSeconds"] = json!(GRACE_SECONDS);

@@ -1,4 +1,4 @@
-//! The objects of a queue pool as the API server would get them.
+//! Tests of the objects built for a queue pool.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +33,7 @@ fn the_first_nodes_know_each_other_and_later_ones_wait_to_be_added() {
         let later = pod(parts, 4, None, false);
         assert!(later.to_string().contains("\"existing\""), "{later}");
         assert!(later["metadata"]["labels"][names::MEMBER].is_null());
-        // Without both the first election never ends.
+        // Without both fields, the first election never completes.
         assert_eq!(later["spec"]["hostname"], "main-queue-4");
         assert_eq!(later["spec"]["subdomain"], "main-queue-peers");
         assert_restricted(&later);

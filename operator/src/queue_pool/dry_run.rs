@@ -1,5 +1,5 @@
-//! Before a pod that serves is deleted to be made anew, the API server says whether it would take the new one: what it does not take
-//! costs the queue a node otherwise, for as long as nobody notices.
+//! Dry-runs the replacement before a serving pod is deleted. Otherwise a rejected replacement would
+//! cost the queue a node until someone notices.
 
 use std::collections::BTreeMap;
 
@@ -9,10 +9,10 @@ use kube::core::Status;
 
 use crate::error::Error;
 
-/// Asks for `wanted` in the place of `present`, as a dry run.
+/// Dry-runs the creation of `wanted` as the replacement for `present`.
 ///
 /// # Errors
-/// What the API server has against it.
+/// Returns the API server's rejection.
 pub async fn dry_run(
     pods: &Api<Pod>,
     wanted: serde_json::Value,
@@ -38,14 +38,15 @@ pub async fn dry_run(
     }
 }
 
-/// This no says nothing against the new pod.
+/// Returns whether a dry-run error is expected and does not count against the new pod.
 fn is_harmless_error(status: &Status, wanted: &Pod, present: Option<&Pod>) -> bool {
     match status.code {
-        // Its name is taken, of course: that is found out last, after everything else was found good.
+        // The name is taken as expected. That is checked last, after all other checks have passed.
         409 => true,
-        // Somebody who would be asked about the real one cannot be asked so.
+        // An admission webhook does not support dry runs.
         400 => status.message.contains("does not support dry run"),
-        // A quota counts the present pod as well, which makes room for one that asks for no more.
+        // The quota also counts the current pod, whose deletion makes room for one that requests no
+        // more.
         403 => {
             let no_more = |present| requests_no_more(wanted, present);
             status.message.contains("exceeded quota") && present.is_some_and(no_more)
@@ -54,7 +55,7 @@ fn is_harmless_error(status: &Status, wanted: &Pod, present: Option<&Pod>) -> bo
     }
 }
 
-/// The new pod asks for no more of anything than the present one has.
+/// Returns whether the new pod's requests and limits are all at most those of the current pod.
 fn requests_no_more(wanted: &Pod, present: &Pod) -> bool {
     let (wanted, present) = (resource_amounts(wanted), resource_amounts(present));
     wanted.iter().all(|(what, text)| {
@@ -66,7 +67,7 @@ fn requests_no_more(wanted: &Pod, present: &Pod) -> bool {
     })
 }
 
-/// What a pod's container asks for and may have, each by what it is and of what.
+/// Returns a pod's requests and limits, keyed by section and resource name.
 fn resource_amounts(pod: &Pod) -> BTreeMap<(&'static str, &str), &str> {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let mut asked = BTreeMap::new();
@@ -84,7 +85,7 @@ fn resource_amounts(pod: &Pod) -> BTreeMap<(&'static str, &str), &str> {
     asked
 }
 
-/// A quantity as a number, if it is one that people write.
+/// Parses the common forms of a Kubernetes quantity.
 fn amount(text: &str) -> Option<f64> {
     let thousandths = text.strip_suffix('m').map(str::parse::<f64>);
     match thousandths {

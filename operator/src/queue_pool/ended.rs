@@ -1,8 +1,9 @@
-//! Pods that ended for good: why, and how long the next one waits.
+//! Tracks permanently terminated pods and the backoff before they are replaced.
 //!
-//! A pod whose phase is Failed or Succeeded never runs again: the kubelet ended it for want of memory or disk, its Kubernetes node shut
-//! down, its deadline passed, or its Kubernetes node did not take it. The next one comes at once. One that ended soon after it was made
-//! does so again, as a rule, and pods must not come and go without a pause; the pauses are the kubelet's own for containers.
+//! A pod in phase Failed or Succeeded never runs again: it was evicted for lack of memory or disk,
+//! its Kubernetes node shut down or rejected it, or its deadline passed. The first replacement is
+//! immediate. A pod that terminates soon after creation usually does so again, so further
+//! replacements use the same backoff as the kubelet does for containers.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -12,14 +13,15 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 
-/// The pause after the second pod in a row that ended soon; it doubles with each further one.
+/// Backoff after the second consecutive short-lived pod. It doubles with each further one.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
-/// And no longer than this.
+/// Maximum backoff.
 const MAX_BACKOFF: Duration = Duration::from_secs(300);
-/// A pod that was there for so long did not end soon.
+/// A pod younger than this counts as short-lived.
 const SHORT_LIVED: SignedDuration = SignedDuration::from_mins(10);
 
-/// Pods that ended, by namespace and name. An operator that starts anew has forgotten them, and pauses begin anew.
+/// Terminated pods, by namespace and name. This is in memory only, so an operator restart resets
+/// the backoff.
 #[derive(Debug, Default)]
 pub struct Terminations(Mutex<HashMap<String, Termination>>);
 
@@ -31,7 +33,7 @@ struct Termination {
 }
 
 impl Terminations {
-    /// How long another pod waits before it takes the place of this one; `None`: it has not ended.
+    /// Returns the remaining delay before the pod is replaced, or `None` if it has not terminated.
     pub fn pause(&self, pod: &Pod, now: Timestamp) -> Option<Duration> {
         if !has_ended(pod) {
             return None;
@@ -58,7 +60,7 @@ impl Terminations {
     }
 }
 
-/// The kubelet says that none of its containers runs, or will.
+/// Returns whether the pod has terminated permanently.
 pub fn has_ended(pod: &Pod) -> bool {
     let phase = pod
         .status
@@ -81,7 +83,7 @@ fn backoff_after(in_a_row: u32) -> Duration {
     }
 }
 
-/// Why a pod ended, for people.
+/// Returns a human-readable reason for the pod's termination.
 pub fn termination_reason(pod: &Pod) -> String {
     let status = pod.status.as_ref();
     let non_empty = |text: Option<&String>| text.cloned().filter(|text| !text.is_empty());

@@ -1,6 +1,6 @@
-//! Mail that would expire while its queue is on its way out. What expires leaves the queue, which would be empty then, and its volumes
-//! would go though nobody got that mail. So it is held before its last attempt instead: mail that is held stays, and so do the volumes,
-//! until a person decides.
+//! Holds mail that would expire while its queue is being deleted. Otherwise expiry would empty the
+//! queue, and its volumes would be deleted although the mail was never delivered. Mail is held
+//! before its last attempt, and stays with the volumes until a person decides.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -10,25 +10,28 @@ use std::time::{Duration, Instant};
 use proto::client::{AdminClient, CallError};
 use proto::v1::{AdminAction, ItemFilter, ItemRef, ItemSummary};
 
-/// Between two looks through the queue.
+/// Interval between scans of the queue.
 const SCAN_INTERVAL: Duration = Duration::from_secs(300);
-/// An attempt that is due within this is looked at now, ms: two pauses, for a look may fail.
+/// Attempts due within this many milliseconds are checked now. It covers two scan intervals,
+/// because a scan may fail.
 const LOOKAHEAD_MS: u64 = 600_000;
-/// An attempt that fails so shortly before the mail expires is its last one, ms: the longest first wait of a RelayCluster, and the time
-/// that an attempt may take. Of mail that lives shorter than twice this it is half its life.
+/// An attempt within this many milliseconds of expiry is the last one. It covers a RelayCluster's
+/// longest first retry delay plus the duration of an attempt. For short-lived mail, it is capped at
+/// half the lifetime.
 const LAST_ATTEMPT_MS: u64 = 70 * 60_000;
-/// What `postroad queue list` says of them.
+/// The hold reason shown by `postroad queue list`.
 const HOLD_REASON: &str = "it would have expired undelivered while its QueuePool is being deleted";
 
-/// When queues were looked through last, by the place of their pools.
+/// The time of each queue's last scan, by namespace and name of its pool.
 #[derive(Debug, Default)]
 pub struct ExpiryScans(Mutex<HashMap<String, Instant>>);
 
 impl ExpiryScans {
-    /// Holds what is about to be tried for the last time, if it is time to look. `now_ms`: the queue's own.
+    /// If a scan is due, holds mail that is about to have its last attempt. `now_ms` is the queue's
+    /// clock.
     ///
     /// # Errors
-    /// The queue does not answer.
+    /// The queue does not respond.
     pub async fn scan_if_due(
         &self,
         pool_key: &str,
@@ -75,7 +78,7 @@ async fn hold(admin: &AdminClient, now_ms: u64) -> Result<(), CallError> {
     Ok(())
 }
 
-/// The next attempt is near, and the mail expires if it fails.
+/// Returns whether the item's next attempt is near and is its last before expiry.
 fn is_last_attempt(item: &ItemSummary, now_ms: u64) -> bool {
     let life = item.expires_ms.saturating_sub(item.arrived_ms);
     let last = item

@@ -1,11 +1,14 @@
-//! A QueuePool whose volumes would go with it stays while mail is left in them, or may still come: while nodes at the edge run. Those are
-//! told to end, and delivery nodes go on ([`super::leftover`]).
+//! Blocks the deletion of a QueuePool with `whenDeleted: Delete` while it holds mail or edge nodes
+//! can still add some. Edge nodes are stopped, and delivery nodes keep running
+//! ([`super::leftover`]).
 //!
-//! Its volumes go when it is let go, and only by this: no owner reference of theirs would ask whether they are empty, or hear of
-//! a `whenDeleted` that changed since.
+//! Only this module deletes the volumes, when it releases the pool. An owner reference would
+//! neither check that they are empty nor follow a changed `whenDeleted`.
 //!
-//! It is let go when the queue says that it is empty, when its volumes are to stay after all (`whenDeleted: Retain`), when a person says
-//! that its mail may go (annotation `postroad.dev/force-forget`), and when the whole namespace goes: that is such a word too.
+//! The pool is released when the queue reports that it is empty, when the volumes are to be kept
+//! (`whenDeleted: Retain`), when a user allows the mail to be discarded (annotation
+//! `postroad.dev/force-forget`), or when the whole namespace is deleted, which counts as the same
+//! permission.
 
 use std::time::Duration;
 
@@ -28,30 +31,32 @@ use crate::pki;
 use crate::pool::build::queue_of;
 use crate::pool::list_in_cluster;
 
-/// The finalizer.
+/// The finalizer's name.
 const NAME: &str = "postroad.dev/mail-is-left";
-/// The API server's own: all that belongs to the pool goes before it. Its nodes would go with the mail.
+/// The API server's finalizer that deletes all dependents before the pool. It would delete the
+/// nodes that hold the mail.
 const FOREGROUND: &str = "foregroundDeletion";
-/// A queue that does not answer by then is asked at the next look: its nodes may have to be made anew before.
+/// Timeout for asking the queue. On timeout the next reconcile retries, since the nodes may need to
+/// be recreated first.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What holds a pool that is on its way out.
+/// The deletion state of a pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeletionState {
-    /// It is not on its way out.
+    /// The pool is not being deleted.
     NotDeleting,
-    /// Nothing: it goes.
+    /// Nothing blocks the deletion.
     Released,
-    /// This, for people.
+    /// The deletion is blocked, for this human-readable reason.
     By(String),
 }
 
-/// The pool's volumes go with it.
+/// Returns whether the pool's volumes are deleted with it.
 pub fn would_lose_mail(pool: &QueuePool) -> bool {
     pool.spec.storage.when_deleted == Retention::Delete
 }
 
-/// Puts the finalizer on, or takes it away; says what holds a pool that is on its way out.
+/// Adds or removes the finalizer, and returns the pool's deletion state.
 pub async fn reconcile_finalizer(
     context: &Context,
     pool: &QueuePool,
@@ -87,7 +92,8 @@ pub async fn reconcile_finalizer(
     Ok(DeletionState::By("the queue was not asked yet".into()))
 }
 
-/// Those that a pool should have: ours or not, and others as they are.
+/// Returns the finalizers that a pool should have. `ours` selects this module's finalizer, and
+/// foreign ones are kept.
 fn finalizers(pool: &QueuePool, ours: bool) -> Vec<String> {
     let going = pool.metadata.deletion_timestamp.is_some();
     let others = pool.finalizers().iter();
@@ -96,7 +102,8 @@ fn finalizers(pool: &QueuePool, ours: bool) -> Vec<String> {
     others.cloned().chain(own).collect()
 }
 
-/// Takes the volumes away, then lets the pool go. A volume stays until the pod that uses it has ended, which goes with the pool.
+/// Deletes the volume claims, then releases the pool. Each volume remains until its pod, which is
+/// deleted with the pool, has exited.
 async fn release(
     context: &Context,
     pool: &QueuePool,
@@ -110,7 +117,8 @@ async fn release(
     remove_finalizer(context, pool).await
 }
 
-/// Lets the pool go. The volumes are as they are; what stayed for its mail goes a moment later ([`leftover`]).
+/// Removes the finalizer without touching the volumes. Objects kept for the pool's mail are cleaned
+/// up shortly afterwards ([`leftover`]).
 async fn remove_finalizer(context: &Context, pool: &QueuePool) -> Result<DeletionState, Error> {
     write(context, pool, &finalizers(pool, false)).await?;
     Ok(DeletionState::Released)
@@ -120,8 +128,8 @@ fn claims(context: &Context, name: &PoolName) -> Api<PersistentVolumeClaim> {
     Api::namespaced(context.client.clone(), &name.namespace)
 }
 
-/// What holds a pool that is on its way out and would take its mail with it. Asks for nothing that may be gone already, like the
-/// RelayCluster.
+/// Advances the deletion of a pool whose mail would be lost with it. Does not depend on objects
+/// that may already be gone, such as the RelayCluster.
 pub async fn advance_deletion(
     context: &Context,
     pool: &QueuePool,
@@ -134,7 +142,7 @@ pub async fn advance_deletion(
         .items
         .is_empty()
     {
-        // It never had a volume.
+        // The pool never had a volume.
         return release(context, pool, name).await;
     }
     if let Some(text) = stop_edges(context, name).await? {
@@ -165,8 +173,9 @@ pub async fn advance_deletion(
     release_if_empty(context, pool, name, &queue.admin()).await
 }
 
-/// Nobody is to accept mail into a queue that is to go: the nodes at the edge go to the cluster's next queue, which their own controller
-/// does, or are told to end where there is none. Says who accepts mail into this one still.
+/// Stops new mail from entering a queue that is being deleted. The edge controller moves edge nodes
+/// to the cluster's next queue. If there is none, they are scaled to zero here. Returns a message
+/// while any edge node still uses this queue.
 async fn stop_edges(context: &Context, name: &PoolName) -> Result<Option<String>, Error> {
     let next = list_in_cluster(context, &name.namespace, |pool: &QueuePool| {
         pool.spec.cluster_ref.name == name.cluster
@@ -198,7 +207,7 @@ async fn stop_edges(context: &Context, name: &PoolName) -> Result<Option<String>
     }))
 }
 
-/// Ends the nodes of a Deployment, which may be gone already.
+/// Scales a Deployment to zero, ignoring a 404.
 async fn scale_to_zero(deployments: &Api<Deployment>, name: &str) -> Result<(), Error> {
     let none = json!({"spec": {"replicas": 0}});
     let (merge, none) = (PatchParams::default(), Patch::Merge(&none));
@@ -214,7 +223,8 @@ fn replicas(deployment: &Deployment) -> usize {
     usize::try_from(declared.unwrap_or(1)).unwrap_or_default()
 }
 
-/// How many nodes at the edge accept mail into this queue, or will when they start: one that is being made anew has no pod for a moment.
+/// Counts the edge nodes that accept mail into this queue, or will once started. A node being
+/// recreated briefly has no pod.
 fn count_accepting_edges(queue: &str, deployments: &[Deployment], pods: &[Pod]) -> usize {
     let pods = pods.iter().filter(|pod| !has_ended(pod));
     let using_queue = pods.filter(|pod| pod.spec.as_ref().and_then(queue_of) == Some(queue));
@@ -225,7 +235,7 @@ fn count_accepting_edges(queue: &str, deployments: &[Deployment], pods: &[Pod]) 
     using_queue.count().max(declared.map(replicas).sum())
 }
 
-/// Lets a pool go whose queue is empty; says what holds it else.
+/// Releases the pool if its queue is empty. Otherwise returns what blocks the deletion.
 async fn release_if_empty(
     context: &Context,
     pool: &QueuePool,
@@ -271,7 +281,7 @@ fn override_advice() -> String {
     )
 }
 
-/// What people are told while mail is left.
+/// Builds the status message for a queue that still holds mail.
 fn mail_left_message(left: &Summary, deliver: i32) -> String {
     let (messages, held) = (left.messages, left.held);
     let senders = match deliver {
@@ -294,7 +304,7 @@ fn mail_left_message(left: &Summary, deliver: i32) -> String {
 
 async fn write(context: &Context, pool: &QueuePool, finalizers: &[String]) -> Result<(), Error> {
     let (namespace, name) = crate::namespace_and_name(pool)?;
-    // Only as it was read: somebody else's finalizer is not lost.
+    // Include the version that was read, so that another controller's finalizer is not lost.
     let version = pool.resource_version();
     let patch = json!({"metadata": {"finalizers": finalizers, "resourceVersion": version}});
     let api: Api<QueuePool> = Api::namespaced(context.client.clone(), namespace);
@@ -324,19 +334,21 @@ mod tests {
         pool
     }
 
-    /// `kubectl delete --cascade=foreground` took the nodes away before the pool that waited for its mail.
+    /// `kubectl delete --cascade=foreground` must not delete the nodes while the pool waits for its
+    /// mail.
     #[test]
     fn foreground_deletion_waits_for_the_mail() {
         let other = "example.com/other";
         let kept = finalizers(&pool(true, &[NAME, FOREGROUND, other]), true);
         assert_eq!(kept, [other, NAME]);
-        // When it goes, it goes as it was asked to.
+        // Once the pool is released, foreground deletion proceeds as requested.
         let gone = finalizers(&pool(true, &[NAME, FOREGROUND, other]), false);
         assert_eq!(gone, [FOREGROUND, other]);
         assert_eq!(finalizers(&pool(false, &[other]), true), [other, NAME]);
     }
 
-    /// Another QueuePool was there, and the volumes went while edges still answered 250 for mail into them.
+    /// Even if another QueuePool exists, the volumes must stay while edges still accept mail into
+    /// them.
     #[test]
     fn deletion_waits_for_edges_that_use_the_queue() {
         let spec = |queue: &str| json!({"containers": [{"name": "postroad", "args": ["edge", "--queue", queue, "--pki", "p"]}]});

@@ -52,7 +52,8 @@ pub fn readiness(
     let complete = [queue.members.len(), ready, updated] == [desired; 3]
         && seen.losing_their_claims().is_empty()
         && usize::try_from(spec.replication_factor) == Ok(queue.replication_factor)
-        // A change is complete when its copies are in place. Lag or rebalancing after that is normal operation.
+        // A change is complete when its replicas are in place. Lag or rebalancing after that is
+        // normal operation.
         && (queue.settled || is_true(&before.conditions, "Ready"));
     let reason = match (healthy, complete) {
         (false, _) => Reason::PodsNotReady,
@@ -68,7 +69,7 @@ pub fn readiness(
         }
     }
     let was_stalled = is_true(&before.conditions, "Stalled");
-    // An outdated pod is about to be replaced, which may be the repair.
+    // An outdated pod is about to be replaced, which may fix it.
     let stuck = seen.pods.iter().find(|&(node, found)| {
         pod(node).is_some_and(|pod| pod.hash == hash) && cannot_start(found, was_stalled, now)
     });
@@ -114,7 +115,7 @@ pub fn report_deleted_claims(
     conditions.set("Degraded", true, Reason::ClaimBeingDeleted, text);
 }
 
-/// Whether the pod of a node is being replaced, in time and without a crash.
+/// Returns whether a node's pod is being replaced, on schedule and without crashing.
 fn is_restarting(seen: &PoolSnapshot, step: &Step, node: u64, now: Timestamp) -> bool {
     match seen.observed.pods.get(&node) {
         None => *step == Step::CreatePod { node },
@@ -128,7 +129,8 @@ fn is_restarting(seen: &PoolSnapshot, step: &Step, node: u64, now: Timestamp) ->
     }
 }
 
-/// Whether a pod is unready past the deadline with a container that does not run. The short runs of a crash loop do not end a stall.
+/// Whether a pod is unready past the deadline with a container that does not run. The short runs of
+/// a crash loop do not end a stall.
 fn cannot_start(pod: &Pod, was_stalled: bool, now: Timestamp) -> bool {
     let overdue = pod
         .status

@@ -17,12 +17,13 @@ fn reason(conditions: Conditions<'_>, type_: &str) -> String {
     find(&all, type_).unwrap().reason.clone()
 }
 
-/// The reason of `Ready` for three healthy nodes, after a change to the first pod or to the queue.
+/// Returns the reason of `Ready` for three healthy nodes, after a change to the first pod or to the
+/// queue.
 fn ready_after(closed: bool, change: fn(&mut Pod, &mut Queue)) -> String {
     ready_with(closed, json!({}), 0, change)
 }
 
-/// The same at the given second, with the first pod as the API server has it.
+/// Like `ready_after`, but at the given second and with `first` as the first pod's API object.
 fn ready_with(closed: bool, first: Value, second: i64, change: fn(&mut Pod, &mut Queue)) -> String {
     let pod = Pod {
         hash: with_inputs(build::hash),
@@ -139,7 +140,7 @@ fn too_few_machines_are_told_apart_from_copies_that_have_yet_to_move() {
     }
 }
 
-/// A queue that does not answer, whose node 1 has this pod and claim.
+/// Returns an unresponsive queue whose node 1 has this pod and claim.
 fn only_node(pod: Value, claim: Value) -> PoolSnapshot {
     let planned = Pod {
         hash: with_inputs(build::hash),

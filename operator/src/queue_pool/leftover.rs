@@ -1,9 +1,11 @@
-//! What a queue needs whose volumes go with it, until its mail is delivered: delivery nodes, and what nodes know each other by. People
-//! delete resources in any order, at once or hours apart, and whoever collects garbage waits for no finalizer. So none of this has an
-//! owner while there is such a queue, and what nobody needs any more is taken away here.
+//! Keeps the delivery nodes and the CA that a queue with `whenDeleted: Delete` needs until its mail
+//! is delivered. Users delete resources in any order, and the garbage collector does not wait for
+//! finalizers. So these objects have no owner while such a queue exists, and this module deletes
+//! them once they are unneeded.
 //!
-//! Delivery nodes of a DeliveryPool that was deleted go on as they were declared last while the queue is on its way out, and while no
-//! other DeliveryPool is there: the queue may be deleted in the next moment.
+//! The nodes of a deleted DeliveryPool keep running with their last spec while the queue is being
+//! deleted. They also keep running while no other DeliveryPool exists, because the queue may be
+//! deleted next.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -30,23 +32,23 @@ use crate::pool::build::queue_of;
 use crate::pool::renew_leaf;
 use crate::{lookup, pki};
 
-/// Between two looks at what is left.
+/// Interval between scans for orphaned objects.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
-/// What nodes know each other by is left for so long before it goes: whoever applies a relay again, or brings it back from a backup,
-/// does not do all of it in one moment.
+/// How long an orphaned CA and trust bundle are kept. Reapplying or restoring a relay takes some
+/// time.
 const TRUST_GRACE: Duration = Duration::from_secs(30);
-/// The nodes of a deleted DeliveryPool go on for so long beside another one: if that and the queue are deleted too, all of them are
-/// needed, each for its classes.
+/// How long a deleted DeliveryPool's nodes keep running alongside another pool. If that pool and
+/// the queue are deleted too, each pool's nodes are needed for its own classes.
 const OVERLAP: Duration = Duration::from_secs(300);
-/// Characters of the name of a pool of [`extra_pool`]: pods and labels have it.
+/// Maximum length of a pool name from [`extra_pool`], which appears in pod names and labels.
 const EXTRA_POOL_NAME_MAX: usize = 40;
 
-/// Since when the operator knows of what is left, by namespace and name.
+/// When each orphaned object was first seen, by namespace and name.
 #[derive(Debug, Default)]
 pub struct Leftovers(Mutex<HashMap<String, Instant>>);
 
 impl Leftovers {
-    /// How long ago it was seen first, and whether that is now.
+    /// Returns the time since the object was first seen, and whether this is the first time.
     fn age(&self, key: &str) -> (Duration, bool) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_new = !all.contains_key(key);
@@ -54,14 +56,15 @@ impl Leftovers {
         (since.elapsed(), is_new)
     }
 
-    /// It is no leftover, or no more.
+    /// Stops tracking an object that is not orphaned, or no longer exists.
     fn forget(&self, key: &str) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.remove(key);
     }
 }
 
-/// A queue of this cluster takes its volumes with it, so that its mail must be delivered before.
+/// Returns whether the cluster has a queue whose volumes are deleted with it, so that its mail must
+/// be delivered first.
 pub async fn must_drain_queue(
     context: &Context,
     namespace: &str,
@@ -71,7 +74,7 @@ pub async fn must_drain_queue(
     Ok(pools.iter().any(would_lose_mail))
 }
 
-/// The queue pools of a cluster, those on their way out too, which come last.
+/// Returns a cluster's queue pools, with those being deleted last.
 pub async fn queues(
     context: &Context,
     namespace: &str,
@@ -88,9 +91,10 @@ pub async fn queues(
     Ok(pools)
 }
 
-/// Of the queues of a cluster, as [`queues`] gives them: the one that the nodes of a pool have, and those for which a delivery pool has
-/// other nodes [`extra_pool`] them. Nobody accepts mail into one that is on its way out. Delivery nodes stay with one that would take mail
-/// with it, or that mail would never be delivered, and the next queue has its own meanwhile.
+/// Assigns a cluster's queues, as returned by [`queues`], to a pool. Returns the queue of the
+/// pool's own nodes, and the queues for which a delivery pool runs extra nodes ([`extra_pool`]).
+/// Edges never use a queue that is being deleted. Delivery nodes stay with one whose mail would
+/// otherwise be lost, and the next queue gets extra nodes meanwhile.
 pub fn assign_queues(
     component: Component,
     queues: Vec<QueuePool>,
@@ -105,8 +109,8 @@ pub fn assign_queues(
     (all.next(), all.collect())
 }
 
-/// Delivery nodes that a pool has for another queue than its own. Nobody owns them, and they are taken away like those of a deleted pool
-/// when the pool's own nodes have that queue.
+/// Returns the name of the extra delivery nodes that a pool runs for another queue. They have no
+/// owner, and are removed like those of a deleted pool once the pool's own nodes use that queue.
 pub fn extra_pool(name: &PoolName, queue: &str) -> PoolName {
     PoolName {
         pool: extra_pool_name(&name.pool, queue),
@@ -114,7 +118,7 @@ pub fn extra_pool(name: &PoolName, queue: &str) -> PoolName {
     }
 }
 
-/// What the pool of such nodes is called.
+/// Returns the pool name of the extra delivery nodes for `queue`.
 pub fn extra_pool_name(pool: &str, queue: &str) -> String {
     let name = format!("{pool}-to-{queue}");
     match name.len() <= EXTRA_POOL_NAME_MAX {
@@ -123,7 +127,7 @@ pub fn extra_pool_name(pool: &str, queue: &str) -> String {
     }
 }
 
-/// A cluster as [`last_declared_cluster`] reads it.
+/// Serializes a cluster for [`last_declared_cluster`].
 pub fn serialize_cluster(cluster: &RelayCluster) -> Result<String, Error> {
     let status = cluster.status.as_ref();
     let last = RelayCluster {
@@ -132,7 +136,7 @@ pub fn serialize_cluster(cluster: &RelayCluster) -> Result<String, Error> {
             namespace: cluster.metadata.namespace.clone(),
             ..ObjectMeta::default()
         },
-        // Nobody could end a pause any more.
+        // Nobody could unpause a deleted cluster.
         spec: RelayClusterSpec {
             paused: false,
             ..cluster.spec.clone()
@@ -145,7 +149,7 @@ pub fn serialize_cluster(cluster: &RelayCluster) -> Result<String, Error> {
     Ok(serde_json::to_string(&last)?)
 }
 
-/// A cluster that was deleted, as it was declared last.
+/// Returns the last declared state of a deleted cluster.
 pub async fn last_declared_cluster(
     context: &Context,
     name: &PoolName,
@@ -160,25 +164,26 @@ pub async fn last_declared_cluster(
     Ok(serde_json::from_str(&text).ok())
 }
 
-/// What is known of the delivery nodes that a queue has.
+/// The facts that decide whether orphaned delivery nodes keep running.
 #[derive(Clone, Copy, Debug)]
 struct OrphanFacts {
-    /// The queue's volumes go with it.
+    /// Whether the queue's volumes are deleted with it.
     loses_mail: bool,
-    /// It is on its way out.
+    /// Whether the queue is being deleted.
     queue_deleting: bool,
-    /// Another DeliveryPool is there.
+    /// Whether another DeliveryPool exists.
     others: bool,
-    /// They have had no DeliveryPool for so long.
+    /// How long the nodes have been without a DeliveryPool.
     age: Duration,
 }
 
-/// Nodes without a DeliveryPool go on.
+/// Returns whether nodes without a DeliveryPool keep running.
 fn should_keep_nodes(facts: OrphanFacts) -> bool {
     facts.loses_mail && (facts.queue_deleting || !facts.others || facts.age < OVERLAP)
 }
 
-/// Looks after what is left until `stop`. `files`: where ConfigMaps are looked for.
+/// Periodically handles orphaned objects until `stop` is cancelled. `files` is the API for listing
+/// ConfigMaps.
 pub async fn run(files: Api<ConfigMap>, context: Arc<Context>, stop: CancellationToken) {
     let mut last_error = String::new();
     while stop
@@ -197,8 +202,8 @@ pub async fn run(files: Api<ConfigMap>, context: Arc<Context>, stop: Cancellatio
     }
 }
 
-/// Each pool has a ConfigMap, and so has each cluster; of those that nobody owns somebody may have been deleted. What cannot be done in
-/// one place holds up no other; the last such error is given.
+/// Finds orphans through their ownerless ConfigMaps, of which each pool and cluster has one. A
+/// failure does not stop the scan, and the last error is returned.
 async fn scan(files: &Api<ConfigMap>, context: &Context) -> Result<(), Error> {
     let ours = format!("app.kubernetes.io/managed-by={}", names::MANAGED_BY);
     let ours = ListParams::default().labels(&ours).match_any();
@@ -229,7 +234,8 @@ async fn scan(files: &Api<ConfigMap>, context: &Context) -> Result<(), Error> {
     outcome
 }
 
-/// Delivery nodes that nobody owns: those whose DeliveryPool was deleted go on or go, and their certificates are renewed meanwhile.
+/// Keeps or removes ownerless delivery nodes whose DeliveryPool was deleted, and renews their
+/// certificates while they run.
 async fn reconcile_orphaned_nodes(context: &Context, name: &PoolName) -> Result<(), Error> {
     let key = format!("{}/{}", name.namespace, name.object());
     let pools: Api<DeliveryPool> = Api::namespaced(context.client.clone(), &name.namespace);
@@ -270,7 +276,7 @@ async fn reconcile_orphaned_nodes(context: &Context, name: &PoolName) -> Result<
             context.info(queue, "DeliveryGoesOn", text).await;
         }
     }
-    // While their cluster is there, a declared pool is the business of its own controller.
+    // While the cluster exists, a declared pool is handled by its own controller.
     let clusters: Api<RelayCluster> = Api::namespaced(context.client.clone(), &name.namespace);
     let cluster = match clusters.get_opt(&name.cluster).await? {
         Some(_) if is_declared => return Ok(()),
@@ -284,7 +290,8 @@ async fn reconcile_orphaned_nodes(context: &Context, name: &PoolName) -> Result<
     Ok(())
 }
 
-/// What the nodes of a deleted cluster know each other by goes when no queue needs it any more.
+/// Deletes the trust bundle of a deleted cluster once no queue needs it, and also its CA and
+/// sealing key if the policy says so.
 async fn reconcile_orphaned_trust(context: &Context, name: &PoolName) -> Result<(), Error> {
     let (client, namespace, cluster) = (&context.client, &name.namespace, &name.cluster);
     let key = format!("{namespace}/{}", names::ca_bundle(cluster));
@@ -310,7 +317,7 @@ async fn reconcile_orphaned_trust(context: &Context, name: &PoolName) -> Result<
     Ok(())
 }
 
-/// How many nodes deliver for a queue, as their Deployments declare them.
+/// Returns the number of delivery nodes for a queue, as declared by their Deployments.
 pub async fn delivery_nodes(context: &Context, name: &PoolName) -> Result<i32, Error> {
     let of = PoolName {
         component: Component::Delivery,
@@ -326,7 +333,8 @@ pub async fn delivery_nodes(context: &Context, name: &PoolName) -> Result<i32, E
     Ok(its.map(|spec| spec.replicas.unwrap_or(1)).sum())
 }
 
-/// Takes away the delivery nodes of a pool and all that was made for them; last the ConfigMap by which they are found.
+/// Deletes a pool's delivery nodes and related objects. The ConfigMap goes last, because orphans
+/// are found through it.
 async fn delete_delivery_nodes(context: &Context, name: &PoolName) -> Result<(), Error> {
     let (client, namespace) = (&context.client, &name.namespace);
     let object = name.object();
@@ -352,7 +360,8 @@ async fn delete_delivery_nodes(context: &Context, name: &PoolName) -> Result<(),
 mod tests {
     use super::*;
 
-    /// `helm uninstall` deletes the DeliveryPool first and the QueuePool a moment later; nothing delivered then, and the mail expired.
+    /// `helm uninstall` deletes the DeliveryPool just before the QueuePool, and the remaining mail
+    /// must still be delivered.
     #[test]
     fn delivery_nodes_outlive_pool_while_mail_could_be_lost() {
         let facts = OrphanFacts {
@@ -389,7 +398,8 @@ mod tests {
         );
     }
 
-    /// All delivery nodes went to the next queue, nobody delivered what was left in the first, and it never went.
+    /// If all delivery nodes moved to the next queue, the first would never drain and never be
+    /// deleted.
     #[test]
     fn delivery_nodes_drain_a_queue_being_deleted() {
         let queue = |name: &str, when: &str, goes: bool| {
@@ -408,13 +418,13 @@ mod tests {
         };
         let said = |own: &str, others: &str| (own.to_owned(), others.to_owned());
         let (edge, delivery) = (Component::Edge, Component::Delivery);
-        // Those on their way out come last.
+        // Queues being deleted come last.
         let (next, first) = (queue("b", "Retain", false), queue("a", "Delete", true));
         assert_eq!(shared(delivery, &[&next, &first]), said("a", "b"));
         assert_eq!(shared(edge, &[&next, &first]), said("b", ""));
         assert_eq!(shared(delivery, &[&first]), said("a", ""));
         assert_eq!(shared(edge, &[&first]), said("", ""));
-        // Its volumes stay.
+        // This queue's volumes are retained.
         let kept = queue("a", "Retain", true);
         assert_eq!(shared(delivery, &[&next, &kept]), said("b", ""));
         assert_eq!(shared(delivery, &[&next]), said("b", ""));

@@ -60,38 +60,38 @@ use finalizer::DeletionState;
 use observe::PoolSnapshot;
 use plan::{Desired, Step};
 
-/// While something is under way the queue is asked this often; it has no watch of its own.
+/// Poll interval while a change is in progress. The queue cannot be watched.
 const BUSY_INTERVAL: Duration = Duration::from_secs(1);
-/// A pool that is on its way out is asked this often whether it is empty.
+/// Interval for checking whether a pool that is being deleted is empty.
 const DRAIN_INTERVAL: Duration = Duration::from_secs(5);
-/// When all is as declared.
+/// Poll interval when the pool matches its spec.
 const IDLE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Brings one queue pool nearer to what is declared, by one step.
+/// Reconciles one QueuePool by a single step.
 pub async fn reconcile(pool: Arc<QueuePool>, context: Arc<Context>) -> Result<Action, Error> {
     let mut held = None;
     let outcome = reconcile_once(&pool, &context, &mut held).await;
     let Err(error) = &outcome else {
         return outcome;
     };
-    // What the API server refuses before the queue could be asked.
+    // Report API server rejections that occur before the queue is queried.
     let refusal = Refusal::from_error(error);
     if let Some(refusal) = &refusal {
         refusal.warn(&context, &*pool, before(&pool)).await;
     }
-    // All was told before something was refused in the end.
+    // For `Error::Refused`, the status has already been written.
     let status_written = matches!(error, Error::Refused(_));
     if refusal.is_some() || held.is_some() && !status_written {
         let (namespace, _) = namespace_and_name(&*pool)?;
         let name = build::name(&pool, namespace);
         let refused = refusal.map(|refusal| (refusal.reason, refusal.text));
-        // The error itself says more than that nobody can be told of it.
+        // The original error is more useful than a failure to report it.
         drop(status::write_blocked(&context, &pool, &name, refused, held.as_deref()).await);
     }
     outcome
 }
 
-/// The conditions that stand there.
+/// Returns the pool's current conditions.
 fn before(pool: &QueuePool) -> &[Condition] {
     match &pool.status {
         Some(status) => &status.conditions,
@@ -99,7 +99,8 @@ fn before(pool: &QueuePool) -> &[Condition] {
     }
 }
 
-/// `held` tells what holds a pool that is on its way out, also when something fails then.
+/// Runs one reconcile. Sets `held` to the reason that blocks the pool's deletion, even if a later
+/// step fails.
 async fn reconcile_once(
     pool: &QueuePool,
     context: &Context,
@@ -127,7 +128,7 @@ async fn reconcile_once(
         status::write_blocked(context, pool, &name, Some((reason, text)), held.as_deref()).await
     };
     let cluster = match lookup::cluster(&context.client, namespace, &name.cluster).await? {
-        // Its nodes are needed until its mail is delivered.
+        // The queue's nodes are needed until its mail is delivered.
         None if held.is_some() => leftover::last_declared_cluster(context, &name).await?,
         found => found,
     };
@@ -143,7 +144,7 @@ async fn reconcile_once(
     })
     .await?;
     let first = all.first().and_then(|pool| pool.metadata.name.as_deref());
-    // The next one of the cluster does not end what this one has to do before it goes.
+    // A pool that is being deleted must finish draining even if the cluster has a newer one.
     if let Some(first) = first.filter(|first| *first != own && held.is_none()) {
         let text = format!(
             "the RelayCluster {} has the QueuePool {first}, which is older: a cluster has one",
@@ -166,7 +167,8 @@ async fn reconcile_once(
     plan_and_execute(context, pool, &cluster, &name, &ca, held).await
 }
 
-/// The hash that a pool's pods carry when they have the declared image, pull secrets and template.
+/// Returns the hash that a pool's pods have when they use the declared image, pull secrets and
+/// template.
 pub fn declared_hash(pool: &QueuePool, cluster: &RelayCluster, image: &str) -> String {
     // The hash covers neither the namespace nor the id of the queue.
     build::hash(&PoolInputs {
@@ -186,7 +188,8 @@ pub async fn pods(context: &Context, pool: &QueuePool) -> Result<Vec<Pod>, Error
     Ok(api.list(&selected).await?.items)
 }
 
-/// Certificates end whether their cluster is paused or not, and the nodes would be cut off from one another.
+/// Renews node certificates for a paused cluster. Otherwise they would expire and disconnect the
+/// nodes from each other.
 async fn renew_while_paused(
     context: &Context,
     pool: &QueuePool,
@@ -208,7 +211,7 @@ async fn renew_while_paused(
         cluster,
         name,
         image: &image_of(cluster, &context.node_image),
-        // Nothing is built that would say it.
+        // Certificate renewal does not use the queue id.
         cluster_id: "",
     };
     act::renew_leaves(context, &parts, &seen, &ca)
@@ -216,8 +219,9 @@ async fn renew_while_paused(
         .map(drop)
 }
 
-/// Asks the queue, decides, does it, and tells people, in this order: whether mail can be kept is told whatever fails then. `held`:
-/// the pool is on its way out, and this holds it.
+/// Queries the queue, plans a step, executes it and writes the status, in that order. Quorum health
+/// is reported even if the step is rejected. `held` is the reason that blocks the pool's deletion,
+/// if any.
 async fn plan_and_execute(
     context: &Context,
     pool: &QueuePool,
@@ -229,7 +233,7 @@ async fn plan_and_execute(
     let address = names::queue_service(&name.pool, &name.namespace);
     let queue = context.queue(&name.namespace, &name.cluster, &address, ca)?;
     let admin = queue.admin();
-    // Without a running node the question would only time out.
+    // Without a running node, the query would only time out.
     let answer = match observe::any_running(&pods(context, pool).await?) {
         true => ask::query_queue(&admin).await,
         false => Err("no queue node runs".into()),
@@ -257,7 +261,7 @@ async fn plan_and_execute(
     let desired = desired(&parts, &seen, window_closed.is_none());
     let queue = seen.observed.queue.as_ref();
     let lost = queue.map(|queue| plan::lost(&desired, &seen.observed, queue));
-    // The id of the queue is written down before the first claim is made: it must not be made twice.
+    // Persist the queue id before creating the first claim, so that it is never generated twice.
     let step = match noted.as_ref() == Some(&cluster_id) {
         true if held.is_some() => plan::plan_draining(&seen.observed),
         true => plan::plan(&desired, &seen.observed),
@@ -284,7 +288,7 @@ async fn plan_and_execute(
     };
     status::write(context, &parts, &seen, report).await?;
     if let Some(rejected) = rejected {
-        // It is told, and tried again after a pause that grows.
+        // The status has been written. Return an error to retry with backoff.
         return Err(Error::Refused(rejected.text));
     }
     Ok(Action::requeue(match step {
@@ -294,7 +298,7 @@ async fn plan_and_execute(
     }))
 }
 
-/// What the planner is to bring about.
+/// Builds the desired state for the planner.
 fn desired(parts: &PoolInputs<'_>, seen: &PoolSnapshot, may_restart: bool) -> Desired {
     let spec = &parts.pool.spec;
     let replace_after = u64::try_from(spec.replace_after_seconds).unwrap_or_default();
@@ -311,18 +315,18 @@ fn desired(parts: &PoolInputs<'_>, seen: &PoolSnapshot, may_restart: bool) -> De
     }
 }
 
-/// What came of a look, also of one that broke off.
+/// The results of executing a step, which may be partial after an error.
 #[derive(Default)]
 struct StepResults {
-    /// When the certificates of nodes end.
+    /// The expiry time of each node's certificate.
     cert_expiries: BTreeMap<u64, Timestamp>,
     /// Why a volume cannot grow.
     volume_error: Option<String>,
-    /// What the queue does not let be done.
+    /// Why the queue rejected the step.
     refusal: Option<String>,
 }
 
-/// States what every pool has, and does the step.
+/// Applies the objects that every queue pool has, then executes the step.
 async fn apply_and_execute(
     context: &Context,
     parts: &PoolInputs<'_>,
@@ -346,7 +350,7 @@ async fn apply_and_execute(
         Api::namespaced(context.client.clone(), &name.namespace);
     match build::disruption_budget(pool, name, members) {
         Some(budget) => drop(ssa::apply(&budgets, Controller::QueuePool, &budget).await?),
-        // While the queue does not answer the last number stays.
+        // Keep the previous budget while the queue does not respond.
         None if queue.is_some() => delete_own(&budgets, &name.object()).await?,
         None => {}
     }
@@ -363,7 +367,7 @@ async fn apply_and_execute(
                 .info(pool, "Changed", status::describe_step(step))
                 .await
         }
-        // No is an answer and not a failure.
+        // A rejection is reported in the status rather than as a failure.
         Err(Error::Refused(text)) => results.refusal = Some(text),
         Err(error) => return Err(error),
     }

@@ -1,4 +1,4 @@
-//! What is there of a queue pool: volume claims, pods, and what the queue says of itself.
+//! Observes a queue pool's volume claims and pods, and the state that the queue reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,25 +12,26 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{Api, ListParams, ObjectMeta};
 use kube::{Client, ResourceExt};
 
-/// A pod that was to be gone so long ago is not about to end: the kubelet that would end it is away.
+/// A pod this long past its deletion deadline is not about to exit, because its kubelet is
+/// unreachable.
 const OVERDUE: SignedDuration = SignedDuration::from_secs(60);
 
-/// Everything that was seen.
+/// A snapshot of a queue pool.
 pub struct PoolSnapshot {
-    /// As the planner wants it.
+    /// The planner's view of the snapshot.
     pub observed: Observed,
     /// Id of the queue, from its claims.
     pub cluster_id: Option<String>,
-    /// The pods themselves.
+    /// The pod objects, by node id.
     pub pods: BTreeMap<u64, Pod>,
-    /// The claims themselves.
+    /// The claim objects, by node id.
     pub claims: BTreeMap<u64, PersistentVolumeClaim>,
-    /// The queue's whole answer.
+    /// The queue's full report, if it responded.
     pub answer: Option<QueueReport>,
 }
 
 impl PoolSnapshot {
-    /// Nodes whose claims ask for less than this quantity.
+    /// Returns the nodes whose claims request less than `size`.
     pub fn smaller_than(&self, size: &str) -> BTreeSet<u64> {
         let wanted = resource::parse_quantity(size).unwrap_or_default();
         self.nodes_whose_claim(|claim| requested(claim).is_some_and(|size| size < wanted))
@@ -53,7 +54,7 @@ impl PoolSnapshot {
     }
 }
 
-/// Looks at claims and pods, and takes the queue's answer, if it gave one.
+/// Lists the pool's claims and pods, and combines them with the queue's report, if any.
 pub async fn observe(
     client: &Client,
     name: &PoolName,
@@ -68,7 +69,8 @@ pub async fn observe(
     let cluster_id = claims
         .values()
         .find_map(|claim| claim.labels().get(names::CLUSTER_ID).cloned());
-    // Kubernetes also knows the machines of nodes whose program or stored format is too old to report them.
+    // Kubernetes also knows the machines of nodes whose version or storage format is too old to
+    // report them.
     for (id, node) in answer.iter_mut().flat_map(|answer| &mut answer.nodes) {
         if let Some(machine) = pods
             .get(id)
@@ -80,7 +82,8 @@ pub async fn observe(
     let observed = Observed {
         claims: claims
             .iter()
-            // A claim on its way out stays until its pod is gone, and is of no use for another one.
+            // A claim that is being deleted stays until its pod is gone, and cannot be used by
+            // another pod.
             .filter(|(node, claim)| {
                 claim.metadata.deletion_timestamp.is_none() || pods.contains_key(node)
             })
@@ -146,7 +149,7 @@ fn observed_pod(pod: &Pod, endings: &Terminations) -> plan::Pod {
             .cloned()
             .unwrap_or_default(),
         running: has_process(pod),
-        // One that was evicted may say so for ever.
+        // An evicted pod may report Ready forever.
         ready: is_ready(pod) && ended.is_none(),
         terminating: pod.metadata.deletion_timestamp.is_some(),
         overdue: is_overdue(pod, now),
@@ -154,19 +157,19 @@ fn observed_pod(pod: &Pod, endings: &Terminations) -> plan::Pod {
     }
 }
 
-/// Its time to end, which the deletion timestamp has in it, passed long ago.
+/// Returns whether a pod is long past its deletion timestamp, which includes the grace period.
 fn is_overdue(pod: &Pod, now: Timestamp) -> bool {
     let end = pod.metadata.deletion_timestamp.as_ref();
     end.is_some_and(|end| now.duration_since(end.0) > OVERDUE)
 }
 
-/// Of these pods one may answer. That none is ready says nothing: none is while a single group has no leader, which is when people
-/// want to know what is wrong.
+/// Returns whether any pod has a running process. Readiness is no indicator: one leaderless group
+/// makes all pods unready, which is when a diagnosis is most needed.
 pub fn any_running(pods: &[Pod]) -> bool {
     pods.iter().any(has_process)
 }
 
-/// One of its containers runs, as far as the kubelet said.
+/// Returns whether the kubelet reports a running container in the pod.
 fn has_process(pod: &Pod) -> bool {
     if ended::has_ended(pod) {
         return false;
@@ -180,7 +183,7 @@ fn has_process(pod: &Pod) -> bool {
     states.any(|state| state.running.is_some())
 }
 
-/// Its Ready condition.
+/// Returns whether the pod's Ready condition is true.
 pub fn is_ready(pod: &Pod) -> bool {
     let conditions = pod
         .status

@@ -1,28 +1,33 @@
-//! What to do next with a queue pool. Pure: from what is declared and what was seen comes one [`Step`], and the next step
-//! is decided from what is seen then. So the operator may die anywhere and go on.
+//! The queue pool planner. Pure: it derives one [`Step`] from the desired and the observed state,
+//! and the next step from the next observation. So the operator can crash at any point and resume.
 //!
-//! The order of things, and why:
-//! * The first nodes are fixed by their volume claims, each of which carries the whole list; a list half made is completed,
-//!   until one of them gets a pod, which its claim keeps in mind: from then on a claim that is missing is a lost disk.
-//! * A node comes as claim, pod, then AddNode: the queue hears of a node that is there.
-//! * A node goes as RemoveNode, then, when the queue has forgotten it, pod and claim. The queue refuses to let one go
-//!   that is needed, and its refusal is final here: the spec is never rewritten.
-//! * The number of copies rises when the nodes for it are there, and falls before nodes go.
-//! * One change of membership at a time, and none while a group has no leader.
-//! * A lost node is replaced: another one is added first, then it is removed, under which the queue's own gate lies. Its pod may
-//!   never end: nobody is there to end it while its Kubernetes node is dead. What is left of it holds up nothing.
-//! * A pod that ended for good (evicted, its Kubernetes node shut down, its deadline passed) has no process that would write, and none
-//!   will start in it: another takes its place on the same volume at once, also when all of them ended and nobody answers.
-//! * Pods are made anew one at a time, each after its leaderships were moved away and all copies are in step. A pod that
-//!   is not ready and out of date is made anew without that where nobody counts on it. That it is not ready does not say so:
-//!   none is while a group has no leader.
+//! The rules, in order:
+//! * The initial nodes are defined by their volume claims, each of which carries the whole list. A
+//!   partial set is completed until one claim is marked as having had a pod. After that, a missing
+//!   claim is a lost disk.
+//! * A node is added as claim, pod, then AddNode, so the queue only learns of nodes that exist.
+//! * A node is removed with RemoveNode. Its pod and claim are deleted once the queue has forgotten
+//!   it. The queue refuses to remove a node that it needs, and that is final: the spec is never
+//!   rewritten.
+//! * The replication factor rises after the nodes for it exist, and falls before nodes are removed.
+//! * Only one membership change runs at a time, and none while a group has no leader.
+//! * A lost node is replaced by adding another node first and then removing it, subject to the
+//!   queue's own safety check. Its pod may never exit while its Kubernetes node is dead, and its
+//!   remains block nothing.
+//! * A permanently terminated pod (evicted, node shut down, deadline exceeded) has no process that
+//!   could write. It is replaced immediately on the same volume, even if all pods terminated and
+//!   the queue does not respond.
+//! * Pods are recreated one at a time, each after its leaderships have moved and all replicas are
+//!   in sync. An outdated, unready pod skips this if nothing depends on it. Being unready does not
+//!   prove that, because all pods are unready while a group has no leader.
 
 pub use super::state::{Claim, Desired, Member, Observed, Pod, Queue, Step};
 
-/// The queue does without a node of which it heard nothing for so long; it takes it for silent itself by then.
+/// The queue works without a node that has been silent for this long, and itself considers it
+/// silent by then.
 const SILENT_AFTER_MS: u64 = 10_000;
 
-/// Decides. See the module for the order.
+/// Returns the next step. See the module documentation for the order of rules.
 pub fn plan(desired: &Desired, observed: &Observed) -> Step {
     create_initial_claims(desired, observed)
         .or_else(|| cancel_pending_node(desired, observed))
@@ -45,7 +50,7 @@ pub fn plan(desired: &Desired, observed: &Observed) -> Step {
         .unwrap_or(Step::Done)
 }
 
-/// The claims that the queue begins with: all of them, or there would never be a majority.
+/// Creates the initial claims. All of them are needed, or there would never be a majority.
 fn create_initial_claims(desired: &Desired, observed: &Observed) -> Option<Step> {
     let list = observed
         .claims
@@ -54,8 +59,8 @@ fn create_initial_claims(desired: &Desired, observed: &Observed) -> Option<Step>
     let initial = match list {
         Some(list) => list,
         None if observed.claims.is_empty() => {
-            // A queue that had members and has no claims has lost all its volumes. It is not begun anew: people would not hear of
-            // the mail that went with them, and node ids would come again.
+            // A queue that had members but has no claims has lost all its volumes. Do not bootstrap
+            // it again: that would hide the lost mail and reuse node ids.
             if observed.queue.is_some() || desired.bootstrapped {
                 return Some(Step::Wait(
                     "every volume claim is gone: restore them, or delete this QueuePool and apply it again to begin without their mail".into(),
@@ -65,7 +70,8 @@ fn create_initial_claims(desired: &Desired, observed: &Observed) -> Option<Step>
         }
         None => return None,
     };
-    // All were there when the first of them got its pod; one that is missing since was lost, and its id is not given again.
+    // All initial claims existed when the first got its pod. One that is missing since was lost,
+    // and its id is not reused.
     if observed.queue.is_some() || observed.claims.values().any(|claim| claim.used) {
         return None;
     }
@@ -77,7 +83,8 @@ fn create_initial_claims(desired: &Desired, observed: &Observed) -> Option<Step>
     Some(Step::CreateClaim { node, initial })
 }
 
-/// What is left to do for a pool that is on its way out and has mail in it: its nodes run until it is delivered.
+/// Plans for a pool that is being deleted but still holds mail: keeps its nodes running until the
+/// mail is delivered.
 pub fn plan_draining(observed: &Observed) -> Step {
     let reason = || Step::Wait("the pool goes when its mail is delivered".into());
     replace_ended_pods(observed)
@@ -86,8 +93,8 @@ pub fn plan_draining(observed: &Observed) -> Step {
         .unwrap_or_else(reason)
 }
 
-/// Pods that ended for good, of nodes that have their volume and that the queue has not forgotten, as far as it says anything. With
-/// each the milliseconds until another one comes.
+/// Returns the nodes whose pods have terminated permanently and should be replaced, each with the
+/// milliseconds until then. The node must have its volume and must not be known to be removed.
 fn ended(observed: &Observed) -> impl Iterator<Item = (u64, u64)> {
     let comes_again = |node: u64| {
         let claim = observed.claims.get(&node);
@@ -99,14 +106,14 @@ fn ended(observed: &Observed) -> impl Iterator<Item = (u64, u64)> {
     ended.filter(move |(node, _)| comes_again(*node))
 }
 
-/// Others take the place of pods that ended, those that are due.
+/// Replaces the terminated pods whose backoff has expired.
 fn replace_ended_pods(observed: &Observed) -> Option<Step> {
     let due = ended(observed).filter(|(_, ms)| *ms == 0);
     let nodes: Vec<u64> = due.map(|(node, _)| node).collect();
     (!nodes.is_empty()).then_some(Step::ReplacePods { nodes })
 }
 
-/// A pod ended soon after it was made, as those before it did: the next one waits, or pods would come and go without a pause.
+/// Waits while the replacement of a repeatedly short-lived pod is in backoff.
 fn wait_for_backoff(observed: &Observed) -> Option<Step> {
     let (node, ms) = ended(observed).next()?;
     Some(Step::Wait(format!(
@@ -115,8 +122,8 @@ fn wait_for_backoff(observed: &Observed) -> Option<Step> {
     )))
 }
 
-/// A node that was to come and did not yet, when there are enough without it again: a pod that found no room must not stand in
-/// the way of the scale that takes it back.
+/// Cancels a pending node once there are enough without it. An unschedulable pod must not block the
+/// scale-down that reverts it.
 fn cancel_pending_node(desired: &Desired, observed: &Observed) -> Option<Step> {
     let queue = observed.queue.as_ref()?;
     let healthy = queue.members.len() - lost(desired, observed, queue).len();
@@ -131,7 +138,8 @@ fn cancel_pending_node(desired: &Desired, observed: &Observed) -> Option<Step> {
     })
 }
 
-/// A node that has a volume and of which the queue did not hear yet. Not one whose pod is overdue: another comes in its place.
+/// Returns a node that has a volume but is not yet known to the queue. Skips nodes whose pod is
+/// overdue, since they are replaced.
 fn pending_node(observed: &Observed, queue: &Queue) -> Option<u64> {
     let waits = |(node, claim): &(&u64, &Claim)| {
         let overdue = observed.pods.get(node).is_some_and(|pod| pod.overdue);
@@ -141,12 +149,12 @@ fn pending_node(observed: &Observed, queue: &Queue) -> Option<u64> {
     observed.claims.iter().find(waits).map(|(node, _)| *node)
 }
 
-/// Every claim whose node is or will be in the queue has a pod.
+/// Creates the missing pod of a claim whose node is or will be in the queue.
 fn missing_pod(observed: &Observed) -> Option<Step> {
     let live = observed.claims.iter().filter(|(_, claim)| !claim.retired);
     let bare = |node: &u64| !observed.pods.contains_key(node);
     let node = live.map(|(node, _)| *node).find(bare)?;
-    // A node that the queue has forgotten gets no pod any more: its claim is retired below.
+    // A node that the queue has removed gets no pod. Its claim is retired later.
     let queue = observed.queue.as_ref();
     if queue.is_some_and(|queue| is_removed(queue, node)) {
         return None;
@@ -154,15 +162,15 @@ fn missing_pod(observed: &Observed) -> Option<Step> {
     Some(Step::CreatePod { node })
 }
 
-/// A pod that is out of date and not ready, and that nobody counts on.
+/// Deletes an outdated, unready pod that nothing depends on.
 fn broken_pod(desired: &Desired, observed: &Observed) -> Option<Step> {
     let mut broken =
         broken(desired, observed).filter(|node| is_safe_to_delete(desired, observed, *node));
     broken.next().map(|node| Step::DeletePod { node })
 }
 
-/// Nodes whose pods are out of date and not ready. A pod whose claim is being deleted does not
-/// count: Kubernetes would delete the volume with it.
+/// Returns the nodes whose pods are outdated and not ready. Excludes pods whose claim is being
+/// deleted, because Kubernetes would delete the volume with the pod.
 fn broken(desired: &Desired, observed: &Observed) -> impl Iterator<Item = u64> {
     let pods = observed.pods.iter();
     let broken =
@@ -172,9 +180,10 @@ fn broken(desired: &Desired, observed: &Observed) -> impl Iterator<Item = u64> {
         .filter(move |node| !desired.losing_claims.contains(node))
 }
 
-/// Nothing gets worse when the pod of this node, which is not ready, goes: all others are well, or the queue does without it.
-/// Of a queue that does not answer one that has no process goes, and the next one only when the new one has a process:
-/// what is declared may be as bad as what was. One that is overdue is waited for by nobody.
+/// Returns whether this node's unready pod can be deleted safely: all others are healthy, or the
+/// queue already works without it. If the queue does not respond, pods without a process are
+/// deleted one at a time, each after the previous replacement runs, because the new spec may be
+/// broken too. Overdue pods are not waited for.
 fn is_safe_to_delete(desired: &Desired, observed: &Observed, node: u64) -> bool {
     let sound = |other: &u64| {
         let pod = observed.pods.get(other);
@@ -192,7 +201,7 @@ fn is_safe_to_delete(desired: &Desired, observed: &Observed, node: u64) -> bool 
     !queue.members.get(&node).is_some_and(is_reporting) || others.all(sound)
 }
 
-/// Nothing is known of a queue that does not answer, and a pod that seems to be of no use may be one that it lacks.
+/// Waits for an unresponsive queue. Its state is unknown, and it may need a pod that looks useless.
 fn wait_for_queue(desired: &Desired, observed: &Observed) -> Step {
     let mut pods = observed.pods.iter();
     if let Some((node, pod)) = pods.find(|(_, pod)| pod.overdue) {
@@ -214,13 +223,13 @@ fn wait_for_queue(desired: &Desired, observed: &Observed) -> Step {
     })
 }
 
-/// It was in the queue, or was to be, and the queue does without it for good.
+/// Returns whether the node's id has been used and the node is permanently out of the queue.
 fn is_removed(queue: &Queue, node: u64) -> bool {
     node <= queue.highest_node && !queue.members.contains_key(&node)
 }
 
-/// What is left of nodes that the queue has forgotten. A pod that was told to go is not waited for, and its volume has time until
-/// it has ended: it may write there until then.
+/// Cleans up the pods and claims of removed nodes. A terminating pod is not waited for, but its
+/// claim is retired only after it has exited, since it may write until then.
 fn clean_up_removed(observed: &Observed, queue: &Queue) -> Option<Step> {
     let mut pods = observed.pods.iter();
     let left = pods.find(|(node, pod)| is_removed(queue, **node) && !pod.terminating);
@@ -234,14 +243,14 @@ fn clean_up_removed(observed: &Observed, queue: &Queue) -> Option<Step> {
     Some(Step::Retire { node: *node })
 }
 
-/// A pod that nobody needs, or nobody can have, has not ended yet.
+/// Waits for a pod that is overdue or belongs to a removed node.
 fn wait_for_termination(observed: &Observed, queue: &Queue) -> Option<Step> {
     let mut pods = observed.pods.iter();
     let left = pods.find(|(node, pod)| pod.overdue || is_removed(queue, **node));
     left.map(|(node, pod)| Step::Wait(termination_message(*node, pod)))
 }
 
-/// What is waited for when a pod is on its way out, and what to do when that is in vain.
+/// Returns the wait message for a terminating pod, with advice if it is overdue.
 fn termination_message(node: u64, pod: &Pod) -> String {
     match pod.overdue {
         true => format!(
@@ -251,7 +260,7 @@ fn termination_message(node: u64, pod: &Pod) -> String {
     }
 }
 
-/// Who comes and who goes.
+/// Plans the next membership or replication factor change.
 fn membership(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<Step> {
     if let Some((node, _)) = queue.members.iter().find(|(_, member)| member.leaving) {
         return Some(Step::Wait(format!(
@@ -275,7 +284,7 @@ fn membership(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<S
     let mut members = queue.members.iter();
     if let Some((node, _)) = members.rfind(|(node, member)| member.joining && !lost.contains(node))
     {
-        // It has no copy of anything: it goes without harm when it is not wanted any more.
+        // A joining node holds no replicas, so it can be removed safely if it is no longer wanted.
         return Some(match healthy > desired.replicas {
             true => Step::RemoveNode { node: *node },
             false => Step::Wait(format!("node {node} joins")),
@@ -288,7 +297,8 @@ fn membership(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<S
             initial: None,
         });
     }
-    // A lost one goes before more copies are made, and keeps none from going: the queue could not do without it else.
+    // Remove a lost node before raising the replication factor. Lowering it does not wait for one,
+    // or the queue might never be able to remove it.
     let fewer = desired.replication_factor < queue.replication_factor;
     let other = desired.replication_factor != queue.replication_factor;
     if other && (queue.settled || fewer && !lost.is_empty()) {
@@ -300,7 +310,8 @@ fn membership(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<S
         return Some(Step::Wait(reason.into()));
     }
     if queue.members.len() > desired.replicas {
-        // A lost one first, then one whose volume is too small, else the youngest on the fullest machine and in the fullest zone.
+        // Prefer a lost node, then one with an undersized volume, then the newest on the fullest
+        // machine and in the fullest zone.
         let still_serves = |node: &u64| {
             desired.losing_claims.contains(node)
                 && observed.pods.get(node).is_some_and(|pod| pod.ready)
@@ -323,7 +334,8 @@ fn membership(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<S
     None
 }
 
-/// Nodes that will not come back: their volume claim is gone or being deleted, or they were silent for long and have no pod that is ready.
+/// Returns the nodes that will not come back: their volume claim is gone or being deleted, or they
+/// have been silent too long and have no ready pod.
 pub fn lost(desired: &Desired, observed: &Observed, queue: &Queue) -> Vec<u64> {
     let is_lost = |node: u64, member: &Member| {
         let ready = observed.pods.get(&node).is_some_and(|pod| pod.ready);
@@ -339,7 +351,7 @@ pub fn lost(desired: &Desired, observed: &Observed, queue: &Queue) -> Vec<u64> {
         .collect()
 }
 
-/// An id that no disk ever had.
+/// Returns a node id that no disk has ever had.
 fn next_id(observed: &Observed, queue: &Queue) -> u64 {
     let claimed = observed
         .claims
@@ -356,8 +368,8 @@ fn next_id(observed: &Observed, queue: &Queue) -> u64 {
     claimed.max(running).max(queue.highest_node) + 1
 }
 
-/// Pods that are not as declared, one at a time. Those of nodes that the queue has forgotten, or never heard of before their pod was
-/// overdue, are nobody's concern.
+/// Restarts outdated pods one at a time. Ignores pods of removed nodes, and overdue pods of nodes
+/// that never joined.
 fn rolling_restart(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<Step> {
     let mut pods = observed.pods.iter();
     let concern = |(node, pod): &(&u64, &Pod)| {
@@ -389,7 +401,7 @@ fn rolling_restart(desired: &Desired, observed: &Observed, queue: &Queue) -> Opt
     })
 }
 
-/// It is as declared only when all copies are where they should be.
+/// Waits until all replicas are at their target placement.
 fn wait_until_settled(queue: &Queue) -> Option<Step> {
     let reason = match queue.leaderless {
         0 => "copies move to where they should be".into(),

@@ -1,47 +1,48 @@
-//! A model of Kubernetes and of the queue for the planner's tests: it does what a step says, asserts that nobody is harmed by it, and
-//! has its own troubles.
+//! A model of Kubernetes and the queue for the planner's tests. It executes steps, asserts that
+//! they are safe, and injects faults.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::*;
 
-/// Turns of the model until a new pod's process runs, and until one that was told to go is gone.
+/// Model ticks until a new pod's process runs, or a deleted pod is gone.
 const POD_TICKS: u8 = 2;
 /// An image whose process never runs.
 pub const BAD_IMAGE: &str = "bad";
 
 #[derive(Clone, Debug)]
 pub enum Fault {
-    /// Nothing; the model moves on.
+    /// No fault.
     None,
-    /// The operator dies before it does what it decided.
+    /// The operator crashes between planning and executing a step.
     OperatorDies,
-    /// A pod goes away.
+    /// A pod disappears.
     PodGone(u64),
-    /// A pod is evicted, where the disruption budget lets it.
+    /// A pod is evicted, if the disruption budget allows it.
     Evicted(u64),
-    /// A pod and its volume go away, when the queue would survive it.
+    /// A pod and its volume disappear, if the queue would survive that.
     VolumeGone(u64),
-    /// The Kubernetes node of a pod dies, when the queue would survive it or does not know the pod's node: the pod is told to go,
-    /// and nobody is there to end it.
+    /// A pod's Kubernetes node dies, so the pod is stuck terminating. Applies if the queue would
+    /// survive that or does not know the pod's node.
     StuckTerminating(u64),
-    /// A pod ends for good, as one that is evicted for want of memory, or whose Kubernetes node shuts down; the next one comes after so
-    /// many turns.
+    /// A pod terminates permanently, as after a memory eviction or a node shutdown. Its replacement
+    /// is due after this many ticks.
     Ends(u64, u8),
-    /// All of them do, at the same time.
+    /// All pods terminate at the same time.
     AllEnd,
-    /// Somebody scales.
+    /// The desired number of nodes changes.
     Scale(usize),
-    /// Somebody wants another number of copies.
+    /// The desired replication factor changes.
     Copies(usize),
-    /// The image changes; one of them is [`BAD_IMAGE`].
+    /// The image changes. Image 0 is [`BAD_IMAGE`].
     Image(u8),
-    /// The queue does not answer.
+    /// The queue does not respond.
     QueueSilent,
-    /// For so many turns no pod finds a place to run.
+    /// No pod can be scheduled for this many ticks.
     Unschedulable(u8),
-    /// A group has no leader for so many turns, the control group perhaps: no node is ready, and each is needed.
+    /// A group has no leader for this many ticks, so no node is ready and all are needed. The flag
+    /// selects the control group.
     Leaderless(u8, bool),
 }
 
@@ -53,19 +54,19 @@ pub struct Model {
     pub members: BTreeMap<u64, Member>,
     highest: u64,
     begun: bool,
-    /// Copies that the queue has.
+    /// The queue's current replication factor.
     factor: usize,
     ids: BTreeSet<u64>,
-    /// Turns since a pod was made, or told to go.
+    /// Ticks since each pod was created or deleted.
     age: BTreeMap<u64, u8>,
-    /// See [`Fault::StuckTerminating`]: nodes whose pods are like that, and say what they said last.
+    /// Nodes whose pods are stuck terminating with a stale status. See [`Fault::StuckTerminating`].
     dead: BTreeSet<u64>,
     /// See [`Fault::Leaderless`].
     leaderless: u8,
     control: bool,
     /// See [`Fault::Unschedulable`].
     no_room: u8,
-    /// The queue answered when it was looked at last.
+    /// Whether the queue responded at the last observation.
     answered: Cell<bool>,
 }
 
@@ -98,18 +99,18 @@ impl Model {
         }
     }
 
-    /// A member answers when its process runs and its disk is there.
+    /// Returns whether a node responds: its process runs and its disk exists.
     fn up(&self, node: u64) -> bool {
         let runs = self.pods.get(&node).is_some_and(|pod| pod.running);
         self.claims.contains_key(&node) && runs && !self.dead.contains(&node)
     }
 
-    /// It does so and was not told to go.
+    /// Returns whether a node is up and its pod is not terminating.
     fn stays(&self, node: u64) -> bool {
         self.up(node) && !self.pods[&node].terminating
     }
 
-    /// Whoever joins has no vote yet.
+    /// Returns whether a majority of voters is up. Joining nodes have no vote yet.
     fn has_majority(&self) -> bool {
         let voters = self.members.iter().filter(|(_, member)| !member.joining);
         let up = voters.clone().filter(|(node, _)| self.up(**node)).count();
@@ -142,7 +143,8 @@ impl Model {
         }
     }
 
-    /// What happens by itself: pods start and end, the first nodes find each other, groups move.
+    /// Advances the model by one tick: pods start and exit, the initial nodes bootstrap, and groups
+    /// move.
     pub fn tick(&mut self) {
         for age in self.age.values_mut() {
             *age = age.saturating_add(1);
@@ -184,18 +186,19 @@ impl Model {
                 member.silent_ms += 400;
             }
         }
-        // As the program has it: a node is ready while it knows a leader of every group.
+        // As in the real program, a node is ready while it knows a leader of every group.
         let led = self.has_majority() && self.leaderless == 0;
         for (node, pod) in &mut self.pods {
             pod.ready = pod.running && led && !self.dead.contains(node);
         }
         self.leaderless = self.leaderless.saturating_sub(1);
         self.no_room = self.no_room.saturating_sub(1);
-        // Groups are moved while a majority is there.
+        // Groups are moved only while there is a majority.
         if self.answers() {
             self.members.retain(|_, member| !member.leaving);
         }
-        // Somebody leads who was not asked not to, if there is one. A process that starts anew has forgotten the question.
+        // Prefer a leader that was not asked to step down. A restarted process forgets that
+        // request.
         for (node, member) in &mut self.members {
             member.avoids_leadership &= up.contains(node);
         }
@@ -299,7 +302,7 @@ impl Model {
         assert!(other.is_none(), "two pods of node {node}");
     }
 
-    /// All its containers ended, and none starts again.
+    /// Terminates a node's pod permanently.
     fn fail(&mut self, node: u64, turns: u8) {
         let dead = self.dead.contains(&node);
         if let Some(pod) = self.pods.get_mut(&node).filter(|_| !dead) {
@@ -308,7 +311,7 @@ impl Model {
         }
     }
 
-    /// The pod is told to go.
+    /// Starts deleting a node's pod.
     fn end(&mut self, node: u64) {
         self.pods.get_mut(&node).expect("it is there").terminating = true;
         self.age.insert(node, 0);
@@ -363,7 +366,7 @@ impl Model {
                     self.pods.remove(node);
                     self.dead.remove(node);
                     self.claims.remove(node);
-                    // A disk that the queue never heard of was nobody's: its id may be given to another.
+                    // The id of a disk that the queue never knew may be reused.
                     if *node > self.highest {
                         self.ids.remove(node);
                     }
@@ -391,13 +394,15 @@ impl Model {
         }
     }
 
-    /// One disk at a time, as the promise says: not while another node is away.
+    /// Returns whether the queue would survive losing a disk. The guarantee covers one disk at a
+    /// time, with no other node down.
     fn survives_a_loss(&self) -> bool {
         let whole = self.members.keys().all(|member| self.stays(*member));
         self.begun && self.settled() && whole && self.members.len() > 2
     }
 
-    /// But for what is left of nodes whose pods never end.
+    /// Returns whether the pool matches the spec, ignoring the remains of nodes whose pods are
+    /// stuck terminating.
     pub fn as_declared(&self) -> bool {
         let claims = self.claims.iter().filter(|(_, claim)| !claim.retired);
         let tick = claims.filter(|(node, _)| !self.dead.contains(node)).count();
@@ -410,7 +415,7 @@ impl Model {
             && pods.clone().all(|(_, pod)| pod.hash == self.desired.hash)
     }
 
-    /// Nothing is to be done any more, or all that is left is to wait for a pod that never ends.
+    /// Returns whether the planner is done, or only waits for a pod that is stuck terminating.
     pub fn at_rest(&self, step: &Step) -> bool {
         match step {
             Step::Wait(_) => !self.dead.is_empty(),

@@ -1,6 +1,6 @@
-//! The planner against a model of Kubernetes and of the queue, with trouble: the operator dies between deciding and doing, pods
-//! are evicted or never end, volumes are lost, people scale. Whatever happens, no id is given twice, nobody is removed who is
-//! needed, and when the trouble ends the pool becomes what is declared.
+//! Tests the planner against a model of Kubernetes and the queue, with faults: operator crashes,
+//! evicted or stuck pods, lost volumes and scaling. No id may be used twice, no needed node may be
+//! removed, and the pool must converge once the faults stop.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use model::{BAD_IMAGE, Fault, Model};
 #[path = "plan_model.rs"]
 mod model;
 
-/// More steps than any of these pools needs, with the model's own moves in between.
+/// An upper bound on the steps that any of these pools needs, including the model's own ticks.
 const STEPS_MAX: usize = 400;
 
 fn troubles() -> impl Strategy<Value = Vec<Fault>> {
@@ -68,7 +68,7 @@ proptest! {
     }
 }
 
-/// What is done until nothing happens any more.
+/// Runs the planner until the pool is idle, and returns the steps taken.
 fn run(model: &mut Model) -> Vec<Step> {
     let mut steps = Vec::new();
     for _ in 0..60 {
@@ -100,7 +100,8 @@ fn a_lost_disk_is_replaced_under_a_new_id_before_the_lost_node_goes() {
     assert_eq!(steps, expected);
 }
 
-/// Nobody answers, for all of them ended: the queue stayed away until somebody deleted the pods.
+/// When all pods have terminated, the queue cannot respond, and must still recover without manual
+/// pod deletion.
 #[test]
 fn terminated_pods_are_replaced_while_queue_is_down() {
     let mut model = Model::new(3, 3);
@@ -123,7 +124,7 @@ fn replaced<const N: usize>(nodes: [u64; N]) -> Step {
 #[test]
 fn pod_in_backoff_blocks_no_other_replacement() {
     let mut model = Model::new(3, 3);
-    // It is not taken for lost meanwhile.
+    // Keep the node from being considered lost meanwhile.
     model.desired.replace_after_ms = None;
     run(&mut model);
     model.inject(&Fault::Ends(1, 3));
@@ -151,7 +152,8 @@ fn draining_pool_keeps_its_nodes_running() {
     );
 }
 
-/// The Kubernetes node of a queue node died, and nobody deletes it: the pod is on its way out for ever.
+/// A queue node's machine has died and its Node object is never deleted, so the pod terminates
+/// forever.
 #[test]
 fn stuck_pod_blocks_neither_scaling_nor_upgrades() {
     let mut model = Model::new(3, 3);
@@ -172,7 +174,8 @@ fn stuck_pod_blocks_neither_scaling_nor_upgrades() {
     assert_eq!(run(&mut model), [Step::Retire { node: 2 }]);
 }
 
-/// The new node's pod came to a Kubernetes node that died: another new one comes, and what is left of the first goes with its pod.
+/// The new node's pod was scheduled to a machine that died. Another node is added, and the first is
+/// cleaned up when its pod goes.
 #[test]
 fn a_new_node_whose_pod_never_ends_is_not_waited_for() {
     let mut model = Model::new(3, 3);
@@ -193,7 +196,8 @@ fn a_new_node_whose_pod_never_ends_is_not_waited_for() {
     assert_eq!(run(&mut model), [Step::Retire { node: 4 }]);
 }
 
-/// One Kubernetes node died, and the image of the two other nodes was no good: they are made anew all the same.
+/// One machine has died and the other two nodes have a broken image. Their pods are still
+/// recreated.
 #[test]
 fn overdue_pod_does_not_block_replacing_broken_ones() {
     let desired = Model::new(3, 3).desired;
@@ -226,8 +230,8 @@ fn scale_down_removes_newest_node_of_fullest_zone() {
     );
 }
 
-/// Five became one, node 1's disk was lost meanwhile, and the pod of the one that is left is being made anew: nobody answers, and
-/// no pod is there that would say that this queue began long ago.
+/// The pool was scaled from five nodes to one, node 1's disk was lost, and the remaining pod is
+/// being recreated. Neither the queue nor a pod can show that the queue has already bootstrapped.
 #[test]
 fn lost_initial_disk_is_not_recreated() {
     let model = Model::new(1, 1);
@@ -243,7 +247,7 @@ fn lost_initial_disk_is_not_recreated() {
     assert_eq!(plan(&model.desired, &seen), Step::CreatePod { node: 2 });
 }
 
-/// Three nodes of an image that is out of date, none of them ready.
+/// Returns three unready nodes with an outdated image.
 fn outdated(runs: bool) -> Observed {
     let pod = |hash: &str, runs| Pod {
         hash: hash.into(),
@@ -279,7 +283,7 @@ fn while_a_group_has_no_leader_no_pod_is_taken_for_broken() {
         settled: false,
     });
     assert!(matches!(plan(&desired, &seen), Step::Wait(_)));
-    // The others are well, or the queue does without it.
+    // A pod is deleted if the others are healthy, or the queue already works without it.
     let mut well = seen.clone();
     for node in [1, 3] {
         well.pods.get_mut(&node).expect("there").ready = true;
@@ -308,7 +312,7 @@ fn never_started_pods_are_replaced_one_at_a_time() {
     assert_eq!(plan(&desired, &seen), Step::DeletePod { node: 2 });
 }
 
-/// Three nodes, and a fourth that was asked for and finds no place to run.
+/// Three nodes, and a requested fourth that cannot be scheduled.
 #[test]
 fn unschedulable_scale_up_can_be_reverted() {
     for turns in 0..6 {

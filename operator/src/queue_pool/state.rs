@@ -1,153 +1,158 @@
-//! What the planner is told and what it says: the pool as it is declared, as it was seen, and the next step.
+//! The planner's inputs and output: the desired state, the observed state and the next step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is declared.
+/// The desired state of a queue pool.
 #[derive(Clone, Debug)]
 pub struct Desired {
-    /// Queue nodes.
+    /// The number of queue nodes.
     pub replicas: usize,
-    /// Copies of each group: as many nodes as the queue begins with.
+    /// Replicas of each group. This is also the number of initial nodes.
     pub replication_factor: usize,
-    /// What pods are made from.
+    /// The hash of the desired pod template.
     pub hash: String,
-    /// The queue had members before.
+    /// Whether the queue has had members before.
     pub bootstrapped: bool,
-    /// Silent for so long and without a pod, a node is lost; `None`: never.
+    /// A node without a ready pod is lost after this many milliseconds of silence. `None` means
+    /// never.
     pub replace_after_ms: Option<u64>,
-    /// Nodes whose volumes are smaller than declared: they leave first.
+    /// Nodes whose volumes are smaller than declared. They are removed first.
     pub undersized: BTreeSet<u64>,
     /// Nodes whose claims are being deleted: they are replaced while they can still hand over mail.
     pub losing_claims: BTreeSet<u64>,
-    /// The maintenance windows allow restarting healthy pods.
+    /// Whether the maintenance windows allow restarting healthy pods.
     pub may_restart: bool,
 }
 
-/// What was seen.
+/// The observed state of a queue pool.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
-    /// Volume claims by node id, retired ones as well.
+    /// Volume claims by node id, including retired ones.
     pub claims: BTreeMap<u64, Claim>,
     /// Pods by node id.
     pub pods: BTreeMap<u64, Pod>,
-    /// What the queue says; `None`: it does not answer.
+    /// The state that the queue reports, or `None` if it does not respond.
     pub queue: Option<Queue>,
 }
 
 /// A volume claim.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
-    /// Of one of the first nodes: their ids.
+    /// The ids of all initial nodes, if this claim belongs to one of them.
     pub initial: Option<BTreeSet<u64>>,
-    /// It had a pod once: the queue may have begun.
+    /// Whether the claim has ever had a pod, so that the queue may have bootstrapped.
     pub used: bool,
-    /// Its node left the queue.
+    /// Whether the claim's node has left the queue.
     pub retired: bool,
 }
 
 /// A pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pod {
-    /// What it was made from.
+    /// The hash of the template that the pod was created from.
     pub hash: String,
-    /// Its process is there.
+    /// Whether the pod's process is running.
     pub running: bool,
-    /// Its process says so.
+    /// Whether the pod is ready.
     pub ready: bool,
-    /// It is on its way out.
+    /// Whether the pod is terminating.
     pub terminating: bool,
-    /// It should have ended long ago, and perhaps never does: its Kubernetes node may be dead.
+    /// Whether the pod is long past its deletion deadline. It may never exit if its Kubernetes node
+    /// is dead.
     pub overdue: bool,
-    /// It ended for good. Another takes its place in so many milliseconds: at once, unless those before it ended soon as well.
+    /// If the pod has terminated permanently, the milliseconds until it is replaced. This is 0
+    /// unless earlier pods were short-lived too.
     pub replace_in_ms: Option<u64>,
 }
 
-/// What the queue says of itself.
+/// The state that the queue reports.
 #[derive(Clone, Debug, Default)]
 pub struct Queue {
-    /// Its nodes.
+    /// The queue's nodes, by id.
     pub members: BTreeMap<u64, Member>,
-    /// No id up to this one may be given again.
+    /// The highest node id used. No id up to this one may be reused.
     pub highest_node: u64,
-    /// Copies of each group, as the queue has them or is on its way to.
+    /// The replication factor that the queue has or is moving to.
     pub replication_factor: usize,
-    /// Groups without a leader.
+    /// The number of groups without a leader.
     pub leaderless: usize,
-    /// Every group is where it should be, with all copies in step.
+    /// Whether every group is at its target placement, with all replicas in sync.
     pub settled: bool,
 }
 
 /// A node as the queue knows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Member {
-    /// It was told to go.
+    /// Whether the node is being removed.
     pub leaving: bool,
-    /// It was added and not heard of yet.
+    /// Whether the node was added but has not reported yet.
     pub joining: bool,
-    /// It was asked not to lead, and hands over what it leads.
+    /// Whether the node was asked to hand over its leaderships.
     pub avoids_leadership: bool,
-    /// Groups that it leads.
+    /// The number of groups that the node leads.
     pub leads: u32,
-    /// It was not heard of for so long.
+    /// Time since the node last reported, in milliseconds.
     pub silent_ms: u64,
-    /// Nodes in its zone, itself among them; where nobody knows of zones these are all.
+    /// The number of nodes in this node's zone, including itself. Without zones, this counts all
+    /// nodes.
     pub in_zone: usize,
-    /// Nodes on its machine, itself included.
+    /// The number of nodes on this node's machine, including itself.
     pub on_machine: usize,
 }
 
-/// What to do next.
+/// The planner's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Nothing: all is as declared, or the rest waits for a maintenance window.
+    /// No action: the pool matches its spec, or the rest waits for a maintenance window.
     Done,
-    /// Something is under way, and this is what is waited for.
+    /// Wait for the operation that the message describes.
     Wait(String),
-    /// Make a volume claim; `initial` is the list of the first nodes if it is one of them.
+    /// Create a volume claim.
     CreateClaim {
-        /// For this node.
+        /// The node that the claim is for.
         node: u64,
         /// See [`Claim::initial`].
         initial: Option<BTreeSet<u64>>,
     },
-    /// Make a pod for a claim, which is marked as used before.
+    /// Mark a claim as used, then create its pod.
     CreatePod {
-        /// Of this node.
+        /// The node that the pod is for.
         node: u64,
     },
-    /// Make pods in the place of those that ended for good: all at once, for a queue that lacks a majority takes its time to say so.
+    /// Replace permanently terminated pods. They are replaced together, because querying a queue
+    /// without a majority is slow.
     ReplacePods {
-        /// Of these nodes.
+        /// The nodes whose pods are replaced.
         nodes: Vec<u64>,
     },
-    /// Tell the queue of a new node.
+    /// Add a node to the queue.
     AddNode {
-        /// This one.
+        /// The node to add.
         node: u64,
     },
-    /// Tell the queue to do without a node.
+    /// Remove a node from the queue.
     RemoveNode {
-        /// This one.
+        /// The node to remove.
         node: u64,
     },
-    /// Tell the queue how many copies each group has.
+    /// Change the queue's replication factor.
     SetReplicationFactor {
-        /// So many.
+        /// The new number of replicas per group.
         factor: usize,
     },
-    /// Move leaderships away from a node whose pod is to be made anew.
+    /// Move leaderships away from a node whose pod is about to be recreated.
     MoveLeaders {
-        /// This one.
+        /// The node to move leaderships from.
         node: u64,
     },
-    /// Delete a pod: it is made anew, or its node is gone.
+    /// Delete a pod, to recreate it or because its node was removed.
     DeletePod {
-        /// Of this node.
+        /// The node whose pod is deleted.
         node: u64,
     },
-    /// The claim's node left the queue: delete the claim, or mark it.
+    /// Delete or mark the claim of a node that has left the queue.
     Retire {
-        /// Of this node.
+        /// The node whose claim is retired.
         node: u64,
     },
 }

@@ -1,4 +1,5 @@
-//! What people are told of a queue pool: its members, its groups, what is being done and what is in the way.
+//! Writes a queue pool's status: its members, its groups, the current operation and anything
+//! blocking it.
 
 use std::collections::BTreeMap;
 
@@ -28,11 +29,12 @@ const CONDITIONS: [&str; 6] = [
     "Progressing",
     "ScaleBlocked",
 ];
-/// A pool that is refused looks again this often; a change of what is in its way comes by no watch.
+/// Requeue interval for a blocked pool. No watch reports when the obstacle goes away.
 const BLOCKED_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Says why nothing is done with the pool: what was `refused`, or something else that is not told here. `held`: what holds a pool that is
-/// on its way out. What runs, runs on; everything else of the status stays.
+/// Writes the status of a pool that is not being reconciled. `refused` is the rejection, if that is
+/// the cause. `held` is the reason that blocks the pool's deletion. Running pods and the rest of
+/// the status are unchanged.
 pub async fn write_blocked(
     context: &Context,
     pool: &QueuePool,
@@ -48,7 +50,7 @@ pub async fn write_blocked(
     Ok(Action::requeue(BLOCKED_INTERVAL))
 }
 
-/// The status of a pool with which nothing is done.
+/// Builds the status of a pool that is not being reconciled.
 fn blocked_status(
     pool: &QueuePool,
     name: &PoolName,
@@ -63,7 +65,7 @@ fn blocked_status(
         conditions.set("Accepted", false, reason, text.clone());
         if reason != Reason::Paused {
             conditions.set("Ready", false, reason, text);
-            // This holds whatever the cluster declares.
+            // This result applies regardless of the cluster's spec.
             status.observed_cluster_generation = None;
         }
     } else if let Some(text) = held {
@@ -79,7 +81,7 @@ fn blocked_status(
     status
 }
 
-/// An event of what is in the way, unless the condition says so already.
+/// Publishes a `ScaleBlocked` event, unless the condition already has this message.
 async fn warn_once(context: &Context, pool: &QueuePool, text: &str) {
     let mut old = pool.status.iter().flat_map(|status| &status.conditions);
     if !old.any(|old| old.type_ == "ScaleBlocked" && has_message(old, text)) {
@@ -87,27 +89,27 @@ async fn warn_once(context: &Context, pool: &QueuePool, text: &str) {
     }
 }
 
-/// What one look at a pool came to.
+/// The results of one reconcile, for the status.
 pub struct ReconcileReport<'a> {
-    /// What is done.
+    /// The planned step.
     pub step: &'a Step,
-    /// When the certificate of each node ends.
+    /// The expiry time of each node's certificate.
     pub cert_expiries: &'a BTreeMap<u64, Timestamp>,
-    /// Nodes in whose place others come.
+    /// Lost nodes, which are being replaced.
     pub lost: &'a [u64],
-    /// Why the queue did not answer.
+    /// Why the queue did not respond.
     pub unreachable: Option<String>,
-    /// What is in the way.
+    /// The reason that blocks scaling or deletion.
     pub refusal: Option<String>,
     /// Why a volume cannot grow.
     pub volume_error: Option<String>,
     /// Why restarts wait for a maintenance window.
     pub window_closed: Option<String>,
-    /// What the API server did not take.
+    /// The API server's rejection, if any.
     pub rejected: Option<&'a Refusal>,
 }
 
-/// Says what was seen and what is done.
+/// Writes the pool's status from the snapshot and the reconcile's results.
 pub async fn write(
     context: &Context,
     parts: &PoolInputs<'_>,
@@ -129,7 +131,7 @@ pub async fn write(
     let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
     let groups = seen.answer.as_ref();
     let groups = groups.map(|answer| groups_of(answer, parts.pool.spec.shards));
-    // First of all and whatever else: whether mail can be kept.
+    // Always report quorum health first.
     set_quorum(groups.as_ref(), unreachable, &mut conditions);
     if let Some(rejected) = rejected {
         rejected.warn(context, parts.pool, &before.conditions).await;
@@ -170,7 +172,7 @@ pub async fn write(
         observed_generation: generation,
         observed_cluster_generation: parts.cluster.metadata.generation,
         conditions: conditions.finish(&CONDITIONS),
-        // A queue that does not answer has the members that it had.
+        // Keep the previous count while the queue does not respond.
         replicas: match &seen.observed.queue {
             Some(queue) => count(queue.members.len()),
             None => before.replicas,
@@ -199,8 +201,8 @@ fn count(number: usize) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }
 
-/// The groups. Without the leader of their control group nodes tell only of those that they hold; how many there must be is
-/// declared, and one that nobody leads, or tells of, has no leader.
+/// Summarizes the Raft groups. Without a control group leader, nodes report only the groups they
+/// hold. The total then comes from the spec, and unreported groups count as leaderless.
 fn groups_of(answer: &QueueReport, shards: i32) -> Groups {
     let total = match answer.overview {
         Some(_) => count(answer.groups),
@@ -213,7 +215,7 @@ fn groups_of(answer: &QueueReport, shards: i32) -> Groups {
     }
 }
 
-/// Whether every message that is in the queue can be served, and every new one kept.
+/// Sets `QuorumHealthy`: whether all queued mail can be served and new mail can be stored.
 fn set_quorum(
     groups: Option<&Groups>,
     unreachable: Option<String>,
@@ -236,7 +238,8 @@ fn set_quorum(
     }
 }
 
-/// Whether anything is done, or the API server does not let it: for what is declared, or for what is declared elsewhere, like a quota.
+/// Sets `AcceptedDomains` and `Progressing`. The API server may block progress because of the spec
+/// or something external, such as a quota.
 fn set_progress(step: &Step, rejected: Option<&Refusal>, conditions: &mut Conditions<'_>) {
     let wrong = rejected.filter(|rejected| rejected.reason == Reason::Invalid);
     match wrong {
@@ -254,7 +257,8 @@ fn set_progress(step: &Step, rejected: Option<&Refusal>, conditions: &mut Condit
     }
 }
 
-/// Where a node is in its life. One that says nothing is lost only when another takes its place.
+/// Maps a node's stage to its status value. A silent node is `LeadershipLost` only when it is being
+/// replaced.
 fn state(stage: MemberStage, lost: bool) -> MemberState {
     match stage {
         MemberStage::Joining => MemberState::Joining,
@@ -290,7 +294,7 @@ fn members(
         .collect()
 }
 
-/// A step for people.
+/// Returns a human-readable description of a step.
 pub fn describe_step(step: &Step) -> String {
     match step {
         Step::Done => "all is as declared".into(),
@@ -314,7 +318,7 @@ pub fn describe_step(step: &Step) -> String {
 fn operation(step: &Step, before: Option<&Operation>) -> Option<Operation> {
     let (type_, node) = match step {
         Step::Done => return None,
-        // What is waited for belongs to what was begun.
+        // A wait belongs to the operation already in progress.
         Step::Wait(detail) => {
             let step = detail.chars().take(64).collect();
             return before.map(|old| Operation {
@@ -397,7 +401,7 @@ mod tests {
         assert_eq!(text, "QueueUnreachable: no queue node runs");
     }
 
-    /// It was held for ever without a word when its RelayCluster and the CA were gone.
+    /// A blocked deletion must be reported even if the RelayCluster and the CA are gone.
     #[test]
     fn blocked_deletion_is_always_reported() {
         let spec = json!({"clusterRef": {"name": "a"}, "storage": {"whenDeleted": "Delete"}});

@@ -1,4 +1,4 @@
-//! What a person asks: of one node, or of all shards with the answers put together.
+//! The Admin service client. Queries one node, or queries all shards and merges the responses.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,40 +17,41 @@ use crate::v1::{
 };
 use crate::{ulid, ulid_bytes};
 
-/// Items asked for at once.
+/// Items requested per page.
 const PAGE_ITEMS: u32 = 1_000;
-/// Items acted on at once: a queue node takes no more of a request.
+/// Maximum items per action request that a queue node accepts.
 const ACT_ITEMS: usize = 1_000;
 
-/// The service Admin of the whole queue.
+/// A client for the Admin service across all shards.
 #[derive(Clone)]
 pub struct AdminClient {
     client: QueueClient,
 }
 
-/// The queue in numbers, over all shards.
+/// Queue statistics, summed over all shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Summary {
     /// Messages with at least one item.
     pub messages: u64,
-    /// Items that wait for their due time.
+    /// Queue items waiting until they are due.
     pub waiting: u64,
-    /// Items that a delivery node has.
+    /// Queue items leased to a delivery node.
     pub leased: u64,
-    /// Items that wait for a person.
+    /// Queue items held for manual review.
     pub held: u64,
-    /// By destination, the fullest first.
+    /// Counts per destination, largest first.
     pub destinations: Vec<DestinationSummary>,
-    /// The latest cluster time of any shard, ms since 1970.
+    /// The latest cluster time of any shard, in ms since the Unix epoch.
     pub cluster_time_ms: u64,
 }
 
-/// How much of a [`Summary`] was counted before its time ran out.
+/// How complete a [`Summary`] was when its time budget ran out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SummaryCompleteness {
-    /// All numbers are lower bounds. Only a tenant gets this: its numbers take a scan of the items.
+    /// All counts are lower bounds. Occurs only for a tenant, whose counts require scanning the
+    /// items.
     Part,
-    /// The totals are exact, but destinations are missing or too low.
+    /// The totals are exact, but destinations are missing or undercounted.
     TotalsOnly,
     /// Everything is exact.
     All,
@@ -73,7 +74,7 @@ impl AdminClient {
         Ok(self.client.ready(REQUEST_DEADLINE).await?.shards())
     }
 
-    /// How one node is, by its client address.
+    /// Returns the status of the node with this client address.
     pub async fn status(&self, address: &str) -> Result<NodeStatus, CallError> {
         let ask = |channel| async move { stub(channel).status(StatusRequest {}).await };
         self.client
@@ -88,7 +89,8 @@ impl AdminClient {
             })
     }
 
-    /// Why a node, or the gateway before it, refuses this caller even a look at queued mail.
+    /// Returns the error if a node, or the gateway in front of it, denies this caller even read
+    /// access to queued mail.
     pub async fn access_error(&self, address: &str) -> Option<CallError> {
         let ask = |channel| async move { stub(channel).show(ShowRequest::default()).await };
         match self.client.call_node(address, ask).await {
@@ -97,9 +99,10 @@ impl AdminClient {
         }
     }
 
-    /// How each node is that is configured or known; one that is down does not hide the others.
+    /// Returns the status of every configured or discovered node. A node that is down does not
+    /// affect the other results.
     pub async fn statuses(&self) -> Vec<(String, Result<NodeStatus, CallError>)> {
-        // Without topology the configured addresses are asked all the same.
+        // If the topology is unavailable, query the configured addresses.
         let _ = self.client.ready(CALL_TIMEOUT).await;
         let addresses = {
             let view = self.client.view();
@@ -115,14 +118,14 @@ impl AdminClient {
         join_all(calls).await
     }
 
-    /// The numbers of the queue, with the `limit` fullest destinations (0: all). Which are the fullest shows only when
-    /// all were counted, so all pages of all shards are read, whatever the limit.
+    /// Returns queue statistics with the `limit` largest destinations (0 means all). Always reads
+    /// every page of every shard, because ranking needs all counts.
     pub async fn summary(&self, limit: usize) -> Result<Summary, CallError> {
         Ok(self.count(Some(limit), None).await?.0)
     }
 
-    /// Like [`Self::summary`], but asks for no further page once `budget` is used. With `None` for
-    /// `limit` only the totals are wanted, which takes one row of each shard, except for a tenant.
+    /// Like [`Self::summary`], but stops requesting pages once `budget` is spent. If `limit` is
+    /// `None`, only the totals are fetched, which takes one row per shard except for a tenant.
     pub async fn summary_within(
         &self,
         limit: Option<usize>,
@@ -131,8 +134,8 @@ impl AdminClient {
         self.count(limit, Some(Instant::now() + budget)).await
     }
 
-    /// The numbers of one destination, from one row of each shard. Not for a tenant, whose pages
-    /// do not begin at a destination.
+    /// Returns the counts for one destination, reading one row per shard. Does not work for a
+    /// tenant, whose pages do not start at a destination.
     pub async fn destination(&self, name: &str) -> Result<DestinationSummary, CallError> {
         let shards = self.shards().await?;
         let pages = (0..shards).map(|shard| self.summary_page(shard, name, 1));
@@ -182,7 +185,7 @@ impl AdminClient {
                 ..numbers
             })
             .collect();
-        // The sort keeps the order of names among equals.
+        // The sort is stable, so ties stay in name order.
         sum.destinations
             .sort_by_key(|d| std::cmp::Reverse(d.waiting + d.leased + d.held));
         if limit != Some(0) {
@@ -191,8 +194,8 @@ impl AdminClient {
         Ok((sum, counted))
     }
 
-    /// One shard's numbers. Each page is of its own moment; the totals are those of the first,
-    /// unless the pages are partial.
+    /// Returns one shard's counts. Each page is a separate snapshot. The totals come from the first
+    /// page, unless the pages are partial.
     async fn shard_summary(
         &self,
         shard: u32,
@@ -203,7 +206,7 @@ impl AdminClient {
         let limit = u32::from(only_totals);
         let mut all = self.summary_page(shard, "", limit).await?;
         let mut from = String::new();
-        // A page never begins with its own next one.
+        // Stop if the cursor does not advance.
         while !all.next.is_empty() && all.next != from {
             let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if !all.partial && (is_late || only_totals) {
@@ -245,7 +248,7 @@ impl AdminClient {
             .await
     }
 
-    /// Items that match, at most `limit`, shard after shard; `true` when there are more.
+    /// Returns at most `limit` matching items, shard by shard, and whether there are more.
     pub async fn list(
         &self,
         filter: &ItemFilter,
@@ -271,7 +274,8 @@ impl AdminClient {
                 }
                 let found = self.list_page(shard, filter, after, page).await?;
                 items.extend(found.items);
-                // A page may be empty and not the last: a node looks at so many rows a call, whether they match or not.
+                // An empty page may not be the last: a node scans a fixed number of rows per call,
+                // matching or not.
                 after = found.next;
                 if !found.more || after.is_none() {
                     break;
@@ -304,7 +308,7 @@ impl AdminClient {
             .await
     }
 
-    /// All about one message.
+    /// Returns the details of one message.
     pub async fn show(&self, message: Ulid) -> Result<ShowResponse, CallError> {
         let shard = self.client.ready(REQUEST_DEADLINE).await?.shard_of(message);
         let ask = |channel| async move {
@@ -320,8 +324,8 @@ impl AdminClient {
             .await
     }
 
-    /// Does something to items, shard by shard; the numbers are summed. An error may leave some shards done: the
-    /// actions may be repeated.
+    /// Applies an admin action to items, shard by shard, and sums the counts. After an error some
+    /// shards may be done; the action is safe to retry.
     pub async fn act(
         &self,
         action: AdminAction,
@@ -345,7 +349,8 @@ impl AdminClient {
             let parts = items.chunks(ACT_ITEMS);
             parts.map(move |items| (*shard, items))
         });
-        // A future that held closures over references would not be known to be Send everywhere.
+        // Collect first: a future that holds closures over references cannot always be proven
+        // `Send`.
         let parts: Vec<(u32, &[ItemRef])> = parts.collect();
         for (shard, items) in parts {
             let ask = |channel| {

@@ -1,4 +1,4 @@
-//! Appending: the table of outcomes, from the edge's side.
+//! The edge's side of appending a message to the queue, and the possible outcomes.
 
 use std::time::Instant;
 
@@ -14,28 +14,30 @@ use crate::v1::append_request::What;
 use crate::v1::queue_client::QueueClient as Stub;
 use crate::v1::{AppendAnswer, AppendAnswers, AppendFrame, AppendRequest};
 
-/// How an append ended.
+/// The outcome of an append.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppendResult {
-    /// A majority of the replicas has it on disk: the cluster is responsible from now on.
+    /// A majority of replicas has the message on disk. The cluster is now responsible for it.
     Created,
-    /// The queue had it already: as good as [`AppendResult::Created`].
+    /// The message was already queued. Equivalent to [`AppendResult::Created`].
     AlreadyQueued,
-    /// The chunk is stored; more are to come.
+    /// The chunk is stored, and more chunks are expected.
     ChunkStored,
     /// The disks are full: nothing was written.
     Full,
-    /// Another message has this id: a bug or an attack. Nothing was overwritten.
+    /// A different message has this ID, which indicates a bug or an attack. Nothing was
+    /// overwritten.
     Conflict,
-    /// The id is unknown and its time is more than 15 min from cluster time.
+    /// The ID is unknown and its timestamp is more than 15 min from cluster time.
     Stale,
-    /// The chunks sent before were dropped: too old, over quota, or abandoned.
+    /// The earlier chunks were dropped because they were too old, over quota or abandoned.
     UploadGone,
-    /// The request breaks the protocol; the text says how.
+    /// The request violates the protocol, as described by the text.
     Invalid(String),
     /// No outcome within [`super::APPEND_DEADLINE`].
     GaveUp {
-        /// A try was written and never answered, so the message may be queued: no reply may be given to the client.
+        /// An attempt was sent but never answered, so the message may be queued. The SMTP client
+        /// must not get a reply.
         unknown: bool,
     },
 }
@@ -69,7 +71,7 @@ impl Node {
     }
 }
 
-/// The lane of appends.
+/// Marker type for the append request stream.
 pub(crate) struct Appends;
 
 impl LaneKind for Appends {
@@ -78,9 +80,10 @@ impl LaneKind for Appends {
     type Answer = AppendAnswer;
     type Answers = AppendAnswers;
     const NAME: &'static str = "append";
-    /// With 10 KiB a message the cost of a frame is spread thin enough; more would delay the first one's answer.
+    /// At 10 KiB per message this amortizes the per-frame cost. More would delay the first
+    /// response.
     const REQUESTS_MAX: usize = 32;
-    /// As one chunk of a large body.
+    /// The size of one chunk of a large body.
     const BYTES_MAX: usize = 1024 * 1024;
 
     fn wire_size(request: &AppendRequest) -> usize {

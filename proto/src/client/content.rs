@@ -1,4 +1,4 @@
-//! Reads a queued message for a person, one range at a time, so that its size does not matter.
+//! Reads a queued message for an administrator or tenant, one range at a time, so any size works.
 
 use bytes::Bytes;
 use tonic::{Code, Status};
@@ -12,16 +12,16 @@ use crate::v1::{ReadContentRequest, ReadContentResponse};
 /// The header and body of a queued message. Reading continues after a change of leader.
 pub struct ContentReader {
     client: QueueClient,
-    /// Asks for the first range that [`ContentReader::chunk`] has not returned.
+    /// The request for the first range that [`ContentReader::chunk`] has not yet returned.
     request: ReadContentRequest,
-    /// The range that opening has read already.
+    /// The first range, already fetched when the reader was opened.
     first: Option<Bytes>,
     size: u64,
 }
 
 impl QueueClient {
-    /// Starts to read a message; `None` if the caller has no such message in the queue.
-    /// The queue node logs the reading with the name `actor`.
+    /// Opens a reader for a queued message. Returns `None` if the caller has no such message. The
+    /// queue node logs the access under the name `actor`.
     pub async fn read_content(
         &self,
         message: Ulid,
@@ -66,7 +66,7 @@ impl QueueClient {
     }
 }
 
-/// A node that lacks the method sends no text with its status.
+/// Adds an explanation to `Unimplemented`, which an older node sends without any text.
 fn explain_too_old(status: Status) -> Status {
     if status.code() != Code::Unimplemented {
         return status;
@@ -82,8 +82,8 @@ impl ContentReader {
         self.size
     }
 
-    /// The next bytes, at most 1 MiB; `None` at the end. A message that leaves the queue before
-    /// its end was read is an error.
+    /// Returns the next chunk of at most 1 MiB, or `None` at the end. Fails if the message leaves
+    /// the queue before it is fully read.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, CallError> {
         let (offset, size) = (self.request.offset, self.size);
         if offset >= size {

@@ -1,4 +1,4 @@
-//! Whom to ask for what the control group's leader answers.
+//! Sends requests to the control group's leader.
 
 use super::route::Channel;
 use super::{AttemptError, CallError, QueueClient, REQUEST_DEADLINE, RETRY_PAUSE};
@@ -6,7 +6,8 @@ use crate::v1::queue_client::QueueClient as Stub;
 use crate::v1::{NotLeader, ReserveRecipientsRequest, ReserveRecipientsResponse};
 
 impl QueueClient {
-    /// Where the control group's leader is looked for: as known, and every second time at the next of all nodes.
+    /// Returns the address to try on attempt `attempt`: the known control leader on even attempts,
+    /// otherwise the nodes in rotation.
     pub(super) fn control_address(&self, attempt: usize) -> String {
         let view = self.view();
         let known = view
@@ -20,10 +21,11 @@ impl QueueClient {
         })
     }
 
-    /// Recipients for a smart host that takes a limited number in a day. An answer that is lost costs what was granted with it.
+    /// Reserves recipients from a smart host's daily quota. If the response is lost, the reserved
+    /// quota is lost too.
     ///
     /// # Errors
-    /// Nobody answered, or the queue cannot count them.
+    /// Fails if no node responds or the queue cannot count recipients.
     pub async fn reserve_recipients(
         &self,
         request: ReserveRecipientsRequest,
@@ -36,8 +38,8 @@ impl QueueClient {
             .await
     }
 
-    /// Asks the control group's leader, whoever that is by then. Everything that is asked so may be asked twice, so an
-    /// answer that was lost is no problem.
+    /// Calls the control group's current leader, with retries. The request must be safe to repeat,
+    /// since a response may be lost.
     pub(super) async fn call_control_leader<R, F>(
         &self,
         call: impl Fn(Channel) -> F,

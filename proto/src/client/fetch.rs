@@ -1,4 +1,4 @@
-//! Bodies too large to travel with their hand-out.
+//! Fetches message bodies that are too large to be sent with the leased item.
 
 use bytes::Bytes;
 use ulid::Ulid;
@@ -10,8 +10,8 @@ use crate::v1::FetchRequest;
 use crate::v1::queue_client::QueueClient as Stub;
 
 impl QueueClient {
-    /// A byte range of a body from the shard's leader, at most 1 MiB at once; shorter at the body's end.
-    /// [`CallError::Gone`] when the message has ended.
+    /// Fetches a byte range of a body from the shard's leader, at most 1 MiB per call and shorter
+    /// at the end of the body. Returns [`CallError::Gone`] if the message has left the queue.
     pub async fn fetch(
         &self,
         shard: u32,

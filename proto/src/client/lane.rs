@@ -1,8 +1,10 @@
-//! A lane: one long-lived stream of frames to one node, and the answers to them by request id.
+//! A lane is one long-lived stream to a queue node that batches requests into frames and matches
+//! responses by request ID.
 //!
-//! Requests wait in a queue until HTTP/2, or a node in this process, asks for the next frame; that takes what is there, up to the frame's limits.
-//! So a frame is full exactly when the connection is busy, and nothing waits for a timer. A request is *written* from
-//! the moment that a frame takes it: if the stream breaks then, nobody knows whether it took effect.
+//! Requests are queued until HTTP/2, or an in-process node, polls for the next frame. The frame
+//! takes all queued requests up to its limits, so batches grow only when the connection is busy and
+//! no timer is needed. A request counts as *written* once a frame takes it. If the stream breaks
+//! after that, its outcome is unknown.
 
 use std::collections::{HashMap, VecDeque};
 use std::future::Future;
@@ -18,10 +20,10 @@ use tokio::task::AbortHandle;
 use super::route::Link;
 use super::{OpenStreamResult, Reply, TopologyView, describe_status, is_permanent};
 
-/// How often requests that nobody waits for any more, or not any longer, are looked for.
+/// How often cancelled and expired requests are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What differs between the lanes: the types, and the limits of a frame.
+/// The message types and frame limits of one kind of request stream.
 pub(crate) trait LaneKind: Send + Sync + Sized + 'static {
     type Request: Send;
     type Frame: Send + 'static;
@@ -31,7 +33,7 @@ pub(crate) trait LaneKind: Send + Sync + Sized + 'static {
     const REQUESTS_MAX: usize;
     const BYTES_MAX: usize;
 
-    /// Octets on the wire, about.
+    /// Returns the approximate wire size of a request, in bytes.
     fn wire_size(request: &Self::Request) -> usize;
     fn shard(request: &Self::Request) -> u32;
     fn set_id(request: &mut Self::Request, id: u64);
@@ -59,7 +61,7 @@ struct Waiter<K: LaneKind> {
 
 impl<K: LaneKind> Waiter<K> {
     fn complete(self, reply: Reply<K::Answer>) {
-        // Whoever asked may have gone; that is its right.
+        // The caller may have cancelled the request.
         let _ = self.done.send(reply);
     }
 }
@@ -68,7 +70,7 @@ struct LaneState<K: LaneKind> {
     queue: VecDeque<Queued<K>>,
     written: HashMap<u64, Waiter<K>>,
     last_id: u64,
-    /// Counts streams; a frame source of an earlier one ends.
+    /// Stream generation. The frame source of an earlier generation ends.
     stream: u64,
     open: bool,
     source: Option<Waker>,
@@ -85,7 +87,7 @@ impl<K: LaneKind> Shared<K> {
     }
 }
 
-/// The stream of one kind to one node; connects when there is something to say.
+/// A batching request stream of one kind to one node. Connects on the first request.
 pub(crate) struct Lane<K: LaneKind> {
     shared: Arc<Shared<K>>,
     task: AbortHandle,
@@ -122,7 +124,7 @@ impl<K: LaneKind> Lane<K> {
         }
     }
 
-    /// Asks, and waits for what becomes of it.
+    /// Sends a request and waits for its outcome.
     pub(crate) async fn request(
         &self,
         mut request: K::Request,
@@ -154,12 +156,12 @@ impl<K: LaneKind> Lane<K> {
         if let Some(source) = source {
             source.wake();
         }
-        // A lane that was dropped answers nobody; what it wrote is unknown.
+        // If the lane was dropped, the request's outcome is unknown.
         answer.await.unwrap_or(Reply::Unknown)
     }
 }
 
-/// What a stream takes its frames from.
+/// The source of outgoing frames for one stream.
 pub(crate) struct Frames<K: LaneKind> {
     shared: Arc<Shared<K>>,
     stream: u64,
@@ -203,7 +205,7 @@ impl<K: LaneKind> Stream for Frames<K> {
     }
 }
 
-/// The task behind a lane.
+/// The background task that drives a lane.
 struct LaneTask<K: LaneKind> {
     link: Link,
     view: watch::Receiver<Arc<TopologyView>>,
@@ -219,7 +221,8 @@ impl<K: LaneKind> LaneTask<K> {
             }
             let why = self.run_stream().await;
             if why != self.last_logged_reason {
-                // Whether the queue can be reached is told by who follows it.
+                // Debug level only: the topology watcher already logs when the queue is
+                // unreachable.
                 tracing::debug!(
                     address = self.link.address,
                     stream = K::NAME,
@@ -231,7 +234,7 @@ impl<K: LaneKind> LaneTask<K> {
         }
     }
 
-    /// Opens a stream and serves it until it ends; returns why it did.
+    /// Opens a stream and serves it until it ends. Returns the reason it ended.
     async fn run_stream(&mut self) -> String {
         let stream = {
             let mut state = self.shared.lock();
@@ -257,7 +260,8 @@ impl<K: LaneKind> LaneTask<K> {
         let mut answers = match opened {
             Ok(answers) => answers,
             Err(status) => {
-                // With these codes the service was never entered, whatever was sent after the headers.
+                // These status codes mean the handler never ran, whatever was sent after the
+                // headers.
                 close(&self.shared, is_permanent(&status), true);
                 return describe_status(&status);
             }
@@ -278,7 +282,7 @@ impl<K: LaneKind> LaneTask<K> {
                 }
             }
         };
-        // What was not written stays in the queue for the next stream.
+        // Unwritten requests stay queued for the next stream.
         close(&self.shared, false, false);
         reason
     }
@@ -287,19 +291,20 @@ impl<K: LaneKind> LaneTask<K> {
 fn dispatch_responses<K: LaneKind>(shared: &Shared<K>, answers: Vec<K::Answer>) {
     let mut state = shared.lock();
     for answer in answers {
-        // An id that is not there was expired or given back; the answer comes too late.
+        // An unknown ID is a late response to a request that expired or was handed back for retry.
         if let Some(waiting) = state.written.remove(&K::id(&answer)) {
             waiting.complete(Reply::Answer(answer));
         }
     }
 }
 
-/// Ends the stream. `unprocessed`: not even what was written was looked at. `fail_queued`: there is no connection.
+/// Closes the stream and fails its written requests. `unprocessed` means the server processed none
+/// of them. `fail_queued` also fails queued requests, for when there is no connection.
 fn close<K: LaneKind>(shared: &Shared<K>, unprocessed: bool, fail_queued: bool) {
     let mut state = shared.lock();
     state.open = false;
     if let Some(source) = state.source.take() {
-        // It finds that its stream is over.
+        // Wake the frame source so it sees that its stream has ended.
         source.wake();
     }
     for (_, waiting) in state.written.drain() {
@@ -316,7 +321,7 @@ fn close<K: LaneKind>(shared: &Shared<K>, unprocessed: bool, fail_queued: bool) 
     }
 }
 
-/// One sweep in place of a timer for each request.
+/// Fails expired and cancelled requests. One periodic sweep avoids a timer per request.
 fn sweep_expired<K: LaneKind>(shared: &Shared<K>, now: Instant) {
     complete_where(shared, |waiting| {
         let expired = waiting.deadline.is_some_and(|deadline| deadline <= now);
@@ -324,8 +329,8 @@ fn sweep_expired<K: LaneKind>(shared: &Shared<K>, now: Instant) {
     });
 }
 
-/// Requests to a shard that this node no longer leads need not wait until its connection is found dead: the id
-/// makes a second try at the new leader safe.
+/// Fails requests for shards that this node no longer leads, without waiting for the connection to
+/// time out. The ID makes retrying at the new leader safe.
 fn fail_moved_requests<K: LaneKind>(
     shared: &Shared<K>,
     address: &str,
@@ -347,7 +352,8 @@ fn fail_moved_requests<K: LaneKind>(
     });
 }
 
-/// Ends the requests for which `reply_for` has a reply; the reply is told whether the request was written.
+/// Completes the requests for which `reply_for` returns a reply builder. The builder's argument is
+/// whether the request was written.
 fn complete_where<K: LaneKind, R>(shared: &Shared<K>, reply_for: impl Fn(&Waiter<K>) -> Option<R>)
 where
     R: Fn(bool) -> Reply<K::Answer>,

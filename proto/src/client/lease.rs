@@ -1,5 +1,5 @@
-//! The raw Lease stream: requests out in frames, events in one by one. Lease sessions, keepalives and credit are
-//! the business of whoever holds it.
+//! The raw Lease stream: batches requests into frames and yields events one at a time. The caller
+//! handles lease sessions, keepalives and credit.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -15,14 +15,15 @@ use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::queue_client::QueueClient as Stub;
 use crate::v1::{LeaseEvent, LeaseEvents, LeaseFrame, LeaseHello, LeaseRequest, lease_request};
 
-/// Requests that wait to be written; a stream that is this far behind stops whoever asks.
+/// Capacity of the request channel. Senders block when it is full.
 const REQUESTS_WAITING_MAX: usize = 1024;
-/// Requests in one frame.
+/// Maximum requests per frame.
 const FRAME_REQUESTS_MAX: usize = 32;
 
 impl QueueClient {
-    /// Opens a Lease stream to a queue node. `hello` goes out with the call itself: a queue node answers a stream only when
-    /// it knows whose it is. Dropping the sender ends it in order; dropping the events breaks it.
+    /// Opens a Lease stream to a queue node. `hello` is sent with the call, because the node
+    /// responds only once it knows the client. Dropping the sender closes the stream gracefully;
+    /// dropping the event stream aborts it.
     pub async fn lease(
         &self,
         address: &str,
@@ -35,7 +36,7 @@ impl QueueClient {
             .map_err(Status::invalid_argument)?;
         let (sender, requests) = mpsc::channel(REQUESTS_WAITING_MAX);
         let what = Some(lease_request::What::Hello(hello));
-        // The first of REQUESTS_WAITING_MAX places, and the receiver is in scope.
+        // Cannot fail: the channel is empty and the receiver is alive.
         let _ = sender.try_send(LeaseRequest { what });
         let frames = open(&node.link, Requests { requests }).await?;
         let events = VecDeque::new();
@@ -56,7 +57,7 @@ async fn open(link: &Link, requests: Requests) -> OpenStreamResult<LeaseEvents> 
     Ok(frames.into_inner().boxed())
 }
 
-/// Takes what is there into one frame.
+/// Batches all pending requests into one frame.
 struct Requests {
     requests: mpsc::Receiver<LeaseRequest>,
 }
@@ -72,7 +73,7 @@ impl Stream for Requests {
     }
 }
 
-/// Events of a queue node; ends with the stream, after an error if it broke.
+/// Lease events from a queue node. If the stream breaks, the last item is an error.
 pub struct LeaseStream {
     frames: FrameStream<LeaseEvents>,
     events: VecDeque<LeaseEvent>,

@@ -1,5 +1,6 @@
-//! Queue nodes in the client's own process. Append, Lease and Settle streams reach them without encoding, TLS or sockets;
-//! all other calls, and these while the node is closed, go over gRPC.
+//! Access to queue nodes in the client's own process. Append, Lease and Settle streams skip
+//! encoding, TLS and sockets. All other calls use gRPC, as do these streams while the node is not
+//! open.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,10 +14,10 @@ use crate::v1::{AppendAnswers, AppendFrame, LeaseEvents, LeaseFrame, SettleAnswe
 /// One direction of a stream, over gRPC or within the process.
 pub type FrameStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// The answers of a stream, or why it was not opened.
+/// The result of opening a stream: its responses, or an error status.
 pub type OpenStreamResult<T> = Result<FrameStream<T>, Status>;
 
-/// The streams of the service Queue that carry mail. Each checks the role of its caller, as over gRPC.
+/// The Queue service streams that carry mail. Each checks the caller's role, as over gRPC.
 pub trait LocalNode: Send + Sync {
     /// Opens an Append stream.
     fn append(
@@ -35,11 +36,11 @@ pub trait LocalNode: Send + Sync {
     ) -> OpenStreamResult<SettleAnswers>;
 }
 
-/// The open queue nodes of a process, by client address. Clones share them.
+/// The open queue nodes in this process, by client address. Clones share the same set.
 #[derive(Clone, Default)]
 pub struct LocalNodes(Arc<Mutex<HashMap<String, Arc<dyn LocalNode>>>>);
 
-/// Keeps a node among the [`LocalNodes`].
+/// Guard that keeps a node registered in [`LocalNodes`] until dropped.
 #[must_use = "the node is removed when this is dropped"]
 pub struct Registration {
     nodes: LocalNodes,
@@ -56,7 +57,7 @@ impl LocalNodes {
         }
     }
 
-    /// The node at `address`, while it is open.
+    /// Returns the node at `address`, if it is open.
     pub fn get(&self, address: &str) -> Option<Arc<dyn LocalNode>> {
         self.lock().get(address).cloned()
     }

@@ -1,4 +1,4 @@
-//! Nodes of the queue: who there is, who comes, who goes. Asked of the control group's leader, whoever that is by then.
+//! Lists and changes the queue's membership, through the control group's leader.
 
 use super::{AdminClient, CallError};
 use crate::v1::admin_client::AdminClient as Stub;
@@ -8,7 +8,7 @@ use crate::v1::{
 };
 
 impl AdminClient {
-    /// All nodes and where every group is.
+    /// Returns all nodes and the placement of every Raft group.
     pub async fn members(&self) -> Result<MembersResponse, CallError> {
         let ask = |channel| async move { Stub::new(channel).members(MembersRequest {}).await };
         self.client()
@@ -16,7 +16,8 @@ impl AdminClient {
             .await
     }
 
-    /// Lets a node join; of one that is known, changes the address and zone. The text says what happens next.
+    /// Adds a node, or updates the address and zone of a known one. Returns a description of what
+    /// happens next.
     pub async fn add_node(&self, add: AddNodeRequest) -> Result<String, CallError> {
         let ask = |channel| {
             let add = add.clone();
@@ -25,7 +26,7 @@ impl AdminClient {
         into_result(self.client().call_control_leader(ask, redirect).await?)
     }
 
-    /// Lets a node go: its replicas move first.
+    /// Removes a node after moving its replicas elsewhere.
     pub async fn remove_node(&self, node: u64) -> Result<String, CallError> {
         let ask = |channel| async move {
             Stub::new(channel)
@@ -35,7 +36,7 @@ impl AdminClient {
         into_result(self.client().call_control_leader(ask, redirect).await?)
     }
 
-    /// Lets others lead what a node leads, until its process starts anew or for ten minutes.
+    /// Moves leadership away from a node, for ten minutes or until its process restarts.
     pub async fn move_leaders(&self, node: u64) -> Result<String, CallError> {
         let ask = |channel| async move {
             Stub::new(channel)
@@ -45,7 +46,7 @@ impl AdminClient {
         into_result(self.client().call_control_leader(ask, redirect).await?)
     }
 
-    /// Gives every group so many copies (1, 3 or 5), one by one.
+    /// Sets the number of replicas per group (1, 3 or 5). The change is applied step by step.
     pub async fn set_replication_factor(&self, factor: u32) -> Result<String, CallError> {
         let ask = |channel| async move {
             let request = SetReplicationFactorRequest {
@@ -56,7 +57,7 @@ impl AdminClient {
         into_result(self.client().call_control_leader(ask, redirect).await?)
     }
 
-    /// Asks how it stands with a new stored format, or says what is to become of it.
+    /// Queries or controls the upgrade to a new storage format.
     pub async fn upgrade(&self, action: UpgradeAction) -> Result<String, CallError> {
         let ask = |channel| async move {
             let action = action.into();

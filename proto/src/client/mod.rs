@@ -1,11 +1,13 @@
-//! The client of the queue: finds each shard's leader, follows it, and retries by message id.
+//! The queue client. Tracks each shard's leader and retries requests by message ID.
 //!
-//! Appends and settles each travel over one long-lived stream for each node, many in a frame and answered in any
-//! order; a caller sees only the outcome. All that a caller has to know of leaders is [`TopologyView`].
+//! Appends and settles each use one long-lived stream per node. Requests are batched into frames
+//! and answered in any order; callers see only the outcome. Leader information is exposed through
+//! [`TopologyView`].
 //!
 //! # Diagnostics
-//! A node that cannot be reached or that refuses is logged once for each new reason; callers go on trying until
-//! [`APPEND_DEADLINE`]. Dropping a future cancels the call: a request that was written may still take effect.
+//! A node that is unreachable or rejects the client is logged once per distinct reason. Callers
+//! keep retrying until [`APPEND_DEADLINE`]. Dropping a future cancels the call, but a request that
+//! was already written may still take effect.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -69,18 +71,19 @@ use lane::Lane;
 use route::{Channel, Link, Route};
 use settle::Settles;
 
-/// An append is given up after this long: a client of ours waits 10 min for our reply to its final dot (RFC 5321
-/// section 4.5.3.2.6), and a cluster without a leader for two minutes needs a person.
+/// Overall timeout for an append. An SMTP client waits 10 min for the reply to its final dot
+/// (RFC 5321 section 4.5.3.2.6), and a cluster that is leaderless for two minutes needs an
+/// operator.
 pub const APPEND_DEADLINE: Duration = Duration::from_secs(120);
-/// A person at a command line waits this long for a shard's leader.
+/// How long an interactive command waits for a shard's leader.
 const REQUEST_DEADLINE: Duration = Duration::from_secs(15);
-/// One unary call; a node that says nothing for this long is not asked again at once.
+/// Timeout for one unary call. A node that times out is not retried immediately.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where the queue is and who asks.
+/// The queue's addresses and this client's identity.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
-    /// `host:port` of some queue nodes; the others are learned from them.
+    /// `host:port` of some queue nodes. The others are discovered through them.
     pub endpoints: Vec<String>,
     /// Our certificate and the CA.
     pub tls: Arc<NodeTls>,
@@ -88,43 +91,43 @@ pub struct ClientConfig {
     pub name: String,
 }
 
-/// Why a call to a shard's leader, or to one node, came to nothing.
+/// Why a call to a shard's leader or a single node failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum CallError {
     /// No leader answered in time.
     #[error("no answer from the queue for {seconds} s; the last try: {last}")]
     GaveUp {
-        /// How long it was tried.
+        /// How long the call was retried.
         seconds: u64,
-        /// What the last try met.
+        /// The error of the last attempt.
         last: String,
     },
-    /// The queue has it no more.
+    /// The message is no longer in the queue.
     #[error("the queue has it no more")]
     Gone,
-    /// The request was understood and not done.
+    /// The request was understood but not carried out.
     #[error("{text}")]
     Declined {
-        /// Why, and what to do.
+        /// The reason and the suggested fix.
         text: String,
     },
-    /// The caller lacks a right: a queue node or the gateway answered `PermissionDenied`.
+    /// The caller lacks permission: a queue node or the gateway returned `PermissionDenied`.
     #[error("{text}")]
     Forbidden {
-        /// Which right, and how to get it.
+        /// The missing permission and how to get it.
         text: String,
     },
-    /// Asking again would change nothing.
+    /// A queue node rejected the request permanently.
     #[error("the queue node {address} refuses: {text}")]
     Refused {
-        /// Who said so.
+        /// Address of the rejecting node.
         address: String,
-        /// Why.
+        /// The reason for the rejection.
         text: String,
     },
 }
 
-/// A handle to the whole queue; cloning is cheap, and the last one dropped closes all connections.
+/// A handle to the whole queue. Cloning is cheap. Dropping the last clone closes all connections.
 #[derive(Clone)]
 pub struct QueueClient {
     inner: Arc<Inner>,
@@ -145,7 +148,7 @@ impl Drop for Inner {
     }
 }
 
-/// A [`ClientConfig`] for either route.
+/// Like [`ClientConfig`], but covers both direct and gateway connections.
 struct Settings {
     endpoints: Vec<String>,
     route: Route,
@@ -165,13 +168,13 @@ impl From<ClientConfig> for Settings {
     }
 }
 
-/// The connections: one HTTP/2 channel for each address, whatever is asked over it.
+/// The connection pool: one HTTP/2 channel per address, shared by all calls.
 pub(crate) struct ConnectionPool {
     config: Settings,
     by_address: Mutex<HashMap<String, Arc<Node>>>,
 }
 
-/// One queue node as a client sees it.
+/// The connection and request streams to one queue node.
 pub(crate) struct Node {
     link: Link,
     appends: OnceLock<Lane<Appends>>,
@@ -200,7 +203,7 @@ impl ConnectionPool {
         Ok(node)
     }
 
-    /// Lets go of nodes that are neither configured nor in the cluster any more and that nobody asks.
+    /// Drops connections to idle nodes that are neither configured nor in the cluster.
     fn retain(&self, view: &TopologyView) {
         let mut nodes = self
             .by_address
@@ -215,25 +218,26 @@ impl ConnectionPool {
 }
 
 impl QueueClient {
-    /// Starts to follow the queue's topology. Must be called inside a tokio runtime.
+    /// Creates a client and starts watching the queue's topology. Must be called inside a tokio
+    /// runtime.
     pub fn new(config: ClientConfig) -> QueueClient {
         QueueClient::with_append_deadline(config, APPEND_DEADLINE)
     }
 
-    /// [`QueueClient::new`] in a process that runs queue nodes itself.
+    /// Like [`QueueClient::new`], for a process that also runs queue nodes.
     pub fn with_local_nodes(config: ClientConfig, nodes: LocalNodes) -> QueueClient {
         let local = Some((nodes, config.tls.identity().role));
         let settings = Settings::from(config);
         QueueClient::start(Settings { local, ..settings }, APPEND_DEADLINE)
     }
 
-    /// [`QueueClient::new`] with another [`APPEND_DEADLINE`], for tests.
+    /// Like [`QueueClient::new`], with a custom timeout in place of [`APPEND_DEADLINE`]. For tests.
     pub fn with_append_deadline(config: ClientConfig, retry_timeout: Duration) -> QueueClient {
         QueueClient::start(config.into(), retry_timeout)
     }
 
-    /// A client that calls through the operator's gateway. It reports a missing right as
-    /// [`CallError::Forbidden`], and other refusals as [`CallError::Declined`].
+    /// Creates a client that calls through the operator's gateway. A missing permission is reported
+    /// as [`CallError::Forbidden`] and other rejections as [`CallError::Declined`].
     pub fn via_gateway(gateway: Gateway) -> QueueClient {
         let settings = Settings {
             endpoints: vec![Gateway::ANY_NODE.to_owned()],
@@ -278,23 +282,23 @@ impl QueueClient {
         }
     }
 
-    /// Who leads, as far as known; changes with every message of the queue about it.
+    /// Returns a receiver that is updated on every topology message from the queue.
     pub fn topology(&self) -> watch::Receiver<Arc<TopologyView>> {
         self.inner.view.clone()
     }
 
-    /// The topology now; empty (no shards) before the first node answered.
+    /// Returns the current topology. It has no shards until the first node responds.
     pub fn view(&self) -> Arc<TopologyView> {
         self.inner.view.borrow().clone()
     }
 
-    /// The topology as soon as a queue node has told it.
+    /// Waits until a queue node has sent the topology, and returns it.
     pub async fn ready(&self, within: Duration) -> Result<Arc<TopologyView>, CallError> {
         let mut view = self.inner.view.clone();
         let found = tokio::time::timeout(within, view.wait_for(|view| view.shards() > 0)).await;
         match found {
             Ok(Ok(view)) => Ok(view.clone()),
-            // The follower lives as long as this client: in effect only the timeout.
+            // The topology watcher lives as long as this client, so in practice this is a timeout.
             Ok(Err(_)) | Err(_) => Err(CallError::GaveUp {
                 seconds: within.as_secs(),
                 last: self
@@ -308,38 +312,40 @@ impl QueueClient {
         }
     }
 
-    /// A new message id whose shard has a leader that is known, when there is one: from then on the message never
-    /// tries another shard. `random` should have 80 random bits.
+    /// Generates a message ID, preferring a shard with a known leader. The message stays bound to
+    /// that shard. `random` should have 80 random bits.
     pub fn new_message_id(&self, now_ms: u64, random: u128) -> Ulid {
         self.inner.view.borrow().choose_id(now_ms, random)
     }
 
-    /// Appends a message or a chunk of one and waits for the outcome; retries with the same id until [`APPEND_DEADLINE`].
+    /// Appends a message or a chunk of one and waits for the outcome; retries with the same id
+    /// until [`APPEND_DEADLINE`].
     pub async fn append(&self, shard: u32, what: append_request::What) -> AppendResult {
         append::append(self, shard, what).await
     }
 
-    /// How many edge nodes the cluster has, as a watch of the configuration last heard; at least one.
+    /// Returns the number of edge nodes in the cluster, as last reported by a config watch. At
+    /// least 1.
     pub fn edges(&self) -> u32 {
         self.inner.edges.load(Ordering::Relaxed).max(1)
     }
 
-    /// Everything of the service Admin, over all shards.
+    /// Returns a client for the Admin service across all shards.
     pub fn admin(&self) -> AdminClient {
         AdminClient::new(self.clone())
     }
 
-    /// What is declared: documents in the control group.
+    /// Returns a client for the config documents in the control group.
     pub fn config(&self) -> ConfigClient {
         ConfigClient::new(self.clone())
     }
 
-    /// Where the next try goes.
+    /// Returns the address for the next attempt.
     fn target(&self, tries: &mut RetryState) -> String {
         tries.target(&self.view(), &self.inner.nodes.config.endpoints)
     }
 
-    /// Waits until the next try is due; `false` when it is time to give up.
+    /// Waits until the next attempt is due. Returns `false` if the deadline has passed.
     async fn wait_for_retry(&self, tries: &mut RetryState) -> bool {
         let pause = tries.next_retry();
         if pause.switch_topology_node {
@@ -351,7 +357,7 @@ impl QueueClient {
         !tries.is_expired(Instant::now())
     }
 
-    /// Asks one node.
+    /// Makes one call to one node.
     async fn call_node<R, F>(
         &self,
         address: &str,
@@ -392,7 +398,8 @@ impl QueueClient {
         }
     }
 
-    /// Asks the leader of a shard, whoever that is by then.
+    /// Calls a shard's current leader, following redirects and retrying until `retry_timeout` has
+    /// elapsed.
     async fn call_leader<R, F>(
         &self,
         shard: u32,
@@ -428,13 +435,13 @@ impl QueueClient {
     }
 }
 
-/// What one try came to when it gave no answer.
+/// The error of a single attempt: retryable or permanent.
 enum AttemptError {
     Retryable(String),
     Never(CallError),
 }
 
-/// Codes with which a node says that it understood and will never do it.
+/// Whether the status is a permanent rejection that a retry cannot fix.
 fn is_permanent(status: &Status) -> bool {
     use tonic::Code::*;
     matches!(
@@ -443,7 +450,7 @@ fn is_permanent(status: &Status) -> bool {
     )
 }
 
-/// A status as a person needs it: the innermost reason, not "transport error".
+/// Formats a status for display, using the root cause instead of "transport error".
 pub fn describe_status(status: &Status) -> String {
     match std::error::Error::source(status) {
         Some(source) => format_error_chain(source),

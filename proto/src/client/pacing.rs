@@ -1,4 +1,5 @@
-//! The service Pacing, which the control group's leader answers: shares of limits, pauses, and what holds mail back.
+//! The client for the Pacing service on the control group's leader: rate-limit shares, pauses and
+//! delay diagnostics.
 
 use std::time::Duration;
 
@@ -12,16 +13,18 @@ use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::pacing_client::PacingClient as Stub;
 use crate::v1::{PauseRequest, PauseResponse, ShareAnswer, ShareReport, WhyRequest, WhyResponse};
 
-/// Reports that wait to be written. Each names all of a node's demand, so a longer backlog would only be out of date.
+/// Capacity of the report channel. Each report carries a node's full demand, so a longer backlog
+/// would be stale.
 const REPORTS_WAITING_MAX: usize = 64;
-/// How long a node may take to open a Share stream. Limited mail waits meanwhile, so the next node is tried soon.
+/// Timeout for opening a Share stream. Kept short because rate-limited mail waits in the meantime.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl QueueClient {
-    /// Pauses or resumes mail, or only lists the pauses. The caller must look at the answer's `access_error`.
+    /// Pauses or resumes mail, or lists the pauses. The caller must check the response's
+    /// `access_error` field.
     ///
     /// # Errors
-    /// Nobody answered, the caller may not ask, or the queue nodes are too old.
+    /// Fails if no node responds, the caller lacks permission, or the queue nodes are too old.
     pub async fn pause(&self, request: PauseRequest) -> Result<PauseResponse, CallError> {
         let call = |channel| {
             let request = request.clone();
@@ -31,10 +34,10 @@ impl QueueClient {
             .await
     }
 
-    /// What holds back the mail for a destination, as each delivery node sees it.
+    /// Returns each delivery node's explanation of what is delaying mail to a destination.
     ///
     /// # Errors
-    /// Nobody answered, the caller may not ask, or the queue nodes are too old.
+    /// Fails if no node responds, the caller lacks permission, or the queue nodes are too old.
     pub async fn explain_delay(&self, request: WhyRequest) -> Result<WhyResponse, CallError> {
         let call = |channel| {
             let request = request.clone();
@@ -44,11 +47,12 @@ impl QueueClient {
             .await
     }
 
-    /// Opens a Share stream to a queue node. `first` goes out with the call itself. Dropping the sender ends the stream in
-    /// order; dropping the answers breaks it.
+    /// Opens a rate-limit Share stream to a queue node. `first` is sent with the call. Dropping the
+    /// sender closes the stream gracefully; dropping the response stream aborts it.
     ///
     /// # Errors
-    /// The node's own status, unchanged: `Unimplemented` means that it is too old. `Unavailable` if it does not answer in time.
+    /// Returns the node's status unchanged; `Unimplemented` means the node is too old. Returns
+    /// `Unavailable` on timeout.
     pub async fn shares(
         &self,
         address: &str,
@@ -60,7 +64,7 @@ impl QueueClient {
             .get(address)
             .map_err(Status::invalid_argument)?;
         let (report, reports) = mpsc::channel(REPORTS_WAITING_MAX);
-        // The first of REPORTS_WAITING_MAX places, and the receiver is in scope.
+        // Cannot fail: the channel is empty and the receiver is alive.
         let _ = report.try_send(first);
         let mut stub = stub(node.link.channel.clone());
         let opened = tokio::time::timeout(OPEN_TIMEOUT, stub.share(ReceiverStream::new(reports)));
@@ -73,8 +77,8 @@ impl QueueClient {
         Ok((report, answers.into_inner()))
     }
 
-    /// Where to look for the control group's leader in the try number `attempt`: the known leader in even turns, else the next
-    /// of all nodes.
+    /// Returns the address to try on attempt `attempt`: the known control leader on even attempts,
+    /// otherwise the nodes in rotation.
     pub fn control_candidate(&self, attempt: usize) -> String {
         self.control_address(attempt)
     }
@@ -84,7 +88,7 @@ fn stub(channel: Channel) -> Stub<Channel> {
     Stub::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// The code stays, so the call is not tried again.
+/// Adds an upgrade hint to `Unimplemented`. The code is preserved, so the call is not retried.
 fn explain_old_node(status: Status) -> Status {
     match status.code() {
         Code::Unimplemented => Status::unimplemented(

@@ -11,18 +11,18 @@ use crate::v1::{self, WriteRecordsOutcome};
 
 /// The version of the state machine that introduced records.
 pub const RECORDS_SINCE: u32 = 5;
-/// Octets of a key. Key and value together fit into a row of the metadata store.
+/// Maximum key size in bytes. A key and value together fit in one row of the metadata store.
 pub const RECORD_KEY_MAX: usize = 768;
-/// Octets of a value; see [`RECORD_KEY_MAX`].
+/// Maximum value size in bytes. See [`RECORD_KEY_MAX`].
 pub const RECORD_VALUE_MAX: usize = 3_000;
-/// Writes in one call, and likewise events. Mail waits while they are applied.
+/// Maximum writes per call, and also maximum events. Mail waits while they are applied.
 pub const RECORD_WRITES_MAX: usize = 1_000;
-/// Octets of all keys and values in one call. With their framing they fit into one log entry.
+/// Maximum total bytes of keys and values per call, so that they fit in one log entry with framing.
 pub const RECORD_WRITE_BYTES_MAX: usize = 192 * 1024;
-/// Keys in one Get request. Mail waits while they are looked up; the client splits longer lists.
+/// Maximum keys per Get request. Mail waits during the lookup. The client splits longer lists.
 pub const RECORD_GETS_MAX: usize = 128;
 
-/// The records of the whole queue.
+/// A client for the keyed records in all shards.
 #[derive(Clone)]
 pub struct RecordsClient {
     client: QueueClient,
@@ -36,18 +36,20 @@ pub enum WriteOutcome {
         /// The new revision of each written record.
         revision: u64,
     },
-    /// A record did not have the expected revision. If an answer was lost, the cause may be this very write.
+    /// A record did not have the expected revision. If a response was lost, the conflict may be
+    /// with this same write.
     Conflict,
 }
 
-/// Changes to the watched keys. No key is in both lists, is added while present, or is removed while absent.
+/// Changes to the watched keys. No key is in both lists, is added while present, or is removed
+/// while absent.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct KeyChanges {
     /// New keys.
     pub added: Vec<Bytes>,
     /// Deleted and expired keys. A key may be removed some time after it expired.
     pub removed: Vec<Bytes>,
-    /// The watcher has all keys once it has applied these changes. It stays true afterwards.
+    /// Whether the watcher has all keys after applying these changes. Once true, it stays true.
     pub synced: bool,
 }
 
@@ -58,7 +60,8 @@ pub struct KeyWatch {
 }
 
 impl KeyWatch {
-    /// Waits for the next changes; cancel safe. After an error the caller starts a new watch, which sends all keys again.
+    /// Waits for the next changes; cancel safe. After an error the caller starts a new watch, which
+    /// sends all keys again.
     pub async fn next(&mut self) -> Result<KeyChanges, CallError> {
         let cause = match self.stream.message().await {
             Ok(Some(frame)) => {
@@ -80,7 +83,7 @@ impl KeyWatch {
 }
 
 impl QueueClient {
-    /// Small keyed records: suppressions, cursors of event sinks, dead letters.
+    /// Returns a client for small keyed records: suppressions, webhook cursors and dead letters.
     pub fn records(&self) -> RecordsClient {
         RecordsClient {
             client: self.clone(),
@@ -89,12 +92,13 @@ impl QueueClient {
 }
 
 impl RecordsClient {
-    /// Whether the stored format in force has records. False until a queue node has answered: see [`QueueClient::ready`].
+    /// Whether the active storage format supports records. False until a queue node has responded;
+    /// see [`QueueClient::ready`].
     pub fn available(&self) -> bool {
         self.client.view().state_machine() >= RECORDS_SINCE
     }
 
-    /// All shards.
+    /// Returns all shard numbers.
     pub async fn shards(&self) -> Result<Vec<u32>, CallError> {
         let view = self.client.ready(REQUEST_DEADLINE).await?;
         Ok((0..view.shards()).collect())
@@ -106,13 +110,15 @@ impl RecordsClient {
         Ok(shard_of(key, view.shards()))
     }
 
-    /// [`Self::shard_for`] without waiting, for callers that have seen [`Self::available`] or [`Self::shards`] succeed.
+    /// [`Self::shard_for`] without waiting, for callers that have seen [`Self::available`] or
+    /// [`Self::shards`] succeed.
     pub fn known_shard_for(&self, key: &[u8]) -> u32 {
         shard_of(key, self.client.view().shards())
     }
 
-    /// Applies all writes and records the events, or does nothing. Expected revisions refer to the state before the call, and the
-    /// last write of a key counts. A call whose answer is lost is repeated: without an expected revision it may be applied twice.
+    /// Applies all writes and records the events, or does nothing. Expected revisions refer to the
+    /// state before the call, and the last write of a key counts. A call whose answer is lost is
+    /// repeated: without an expected revision it may be applied twice.
     pub async fn write(
         &self,
         shard: u32,
@@ -168,7 +174,8 @@ impl RecordsClient {
         Ok(records)
     }
 
-    /// The first `limit` records (at least one) with `prefix` whose keys sort after `after`. Fewer come only at the end.
+    /// Returns the first `limit` records (minimum 1) with `prefix` whose keys sort after `after`.
+    /// Returns fewer only at the end.
     pub async fn list(
         &self,
         shard: u32,

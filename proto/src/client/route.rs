@@ -24,7 +24,7 @@ use crate::tls::{Connector, NodeTls, endpoint};
 /// A connection to one queue node, by either route.
 pub(crate) type Channel = InterceptedService<transport::Channel, Headers>;
 
-/// The ways to one queue node.
+/// The gRPC channel to one queue node and, optionally, in-process access to it.
 #[derive(Clone)]
 pub(crate) struct Link {
     pub(super) address: String,
@@ -33,7 +33,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// The node, if it is open in this process, and the role in which it is called.
+    /// Returns the node, if it is open in this process, and the caller's role.
     pub(super) fn local(&self) -> Option<(Arc<dyn LocalNode>, Role)> {
         let (nodes, role) = self.local.as_ref()?;
         Some((nodes.get(&self.address)?, *role))
@@ -90,7 +90,7 @@ impl Service<Uri> for LoopbackPort {
     }
 }
 
-/// The operator's gateway, as one user calls it for one relay. Clones share the port and the token.
+/// One user's connection to the operator's gateway, for one relay. Clones share the port and token.
 #[derive(Clone)]
 pub struct Gateway {
     channel: transport::Channel,
@@ -103,17 +103,19 @@ impl Gateway {
     pub const RELAY_HEADER: &str = "postroad-relay";
     /// The header that holds the client address of a queue node, or [`Gateway::ANY_NODE`].
     pub const NODE_HEADER: &str = "postroad-node";
-    /// Stands for the queue's Service, whose address the client does not know.
+    /// Placeholder address for the queue's Kubernetes Service, whose real address the client does
+    /// not know.
     pub const ANY_NODE: &str = "any-node";
     /// The audience of tokens that only the gateway accepts.
     pub const AUDIENCE: &str = "postroad-gateway";
     /// While this is the port, calls fail without connecting.
     pub const NO_PORT: u16 = 0;
 
-    /// The gateway at a loopback port: the connection is not encrypted. Must be called inside a tokio runtime.
+    /// Creates an unencrypted client for the gateway on a loopback port. Must be called inside a
+    /// tokio runtime.
     ///
     /// # Errors
-    /// The relay's name or the token cannot be sent in a header.
+    /// Fails if the relay name or token is not a valid header value.
     pub fn new(port: u16, relay: &str, token: &str) -> Result<Gateway, String> {
         let bearer = bearer(token).map_err(|error| error.to_string())?;
         let relay = header("the relay's name", relay)?;
@@ -181,7 +183,7 @@ pub(super) enum Route {
 }
 
 impl Route {
-    /// The channel connects at its first call.
+    /// Creates a channel that connects on its first call.
     pub(super) fn channel(&self, address: &str) -> Result<Channel, String> {
         match self {
             Route::Direct(tls) => {

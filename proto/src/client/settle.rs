@@ -1,4 +1,5 @@
-//! Settling: what a next hop said must reach the queue, however long that takes.
+//! Settles delivery results with the queue. A next hop's reply must reach the queue, so there is no
+//! deadline.
 
 use futures::StreamExt;
 use prost::Message;
@@ -11,20 +12,20 @@ use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::queue_client::QueueClient as Stub;
 use crate::v1::{SettleAnswer, SettleAnswers, SettleFrame, SettleRequest};
 
-/// What the queue made of a result.
+/// How the queue handled a delivery result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SettleOutcome {
-    /// It counts.
+    /// The result was applied.
     Applied,
-    /// The item had ended before.
+    /// The queue item was already finished.
     AlreadyTerminal,
-    /// The token is old and the result is not a success: another attempt has the item.
+    /// The lease token is stale and the result is not a success. Another attempt owns the item.
     Fenced,
 }
 
 impl QueueClient {
-    /// Settles an item and waits for the outcome, without giving up: dropping the future is the only cancel.
-    /// `request.request` is filled in here.
+    /// Settles an item, retrying until there is an outcome. Drop the future to cancel.
+    /// `request.request` is set by this method.
     pub async fn settle(&self, request: SettleRequest) -> SettleOutcome {
         let mut tries = RetryState::new(request.shard, None);
         loop {
@@ -47,7 +48,7 @@ impl Node {
     }
 }
 
-/// The lane of settles.
+/// Marker type for the settle request stream.
 pub(crate) struct Settles;
 
 impl LaneKind for Settles {
@@ -56,9 +57,9 @@ impl LaneKind for Settles {
     type Answer = SettleAnswer;
     type Answers = SettleAnswers;
     const NAME: &'static str = "settle";
-    /// As many as the leader puts into one entry.
+    /// The most that the leader puts into one log entry.
     const REQUESTS_MAX: usize = 256;
-    /// The leader's entry takes 64 KiB; a frame may feed several shards.
+    /// A log entry holds 64 KiB, and one frame may cover several shards.
     const BYTES_MAX: usize = 256 * 1024;
 
     fn wire_size(request: &SettleRequest) -> usize {

@@ -1,4 +1,5 @@
-//! Who leads: what the queue nodes say about it, merged, and the task that listens to two of them.
+//! The client's merged view of the cluster's leaders, and the task that watches two queue nodes to
+//! update it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,21 +14,22 @@ use crate::outage::Outage;
 use crate::v1::queue_client::QueueClient as Stub;
 use crate::v1::{Topology, WatchTopologyRequest};
 
-/// A time that is further behind the estimate is not just late: the clock was set back.
+/// A reported time further behind the estimate than this means the clock was set back.
 const SET_BACK_MIN_MS: u64 = 30_000;
-/// Topology comes at least every 5 s; three times that without any is a dead node.
+/// Nodes send the topology at least every 5 s. After three missed intervals a node is considered
+/// dead.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
-/// The first pause after a node that cannot be followed; doubled up to the next, with jitter of a half.
+/// Initial backoff after a failed watch. Doubles up to `BACKOFF_MAX`, with 50% jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// A cluster that starts is found within this.
+/// Maximum backoff, which bounds the time to discover a starting cluster.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// A node that was followed for less than this is not left on a caller's wish: callers come in crowds.
+/// Minimum time to watch a node before callers can force a switch. Their failures come in bursts.
 const FOLLOW_MIN: Duration = Duration::from_secs(2);
 
-/// A queue without any node that answers is told after this: one that is started again is back sooner.
+/// How long all queue nodes must be unreachable before it is logged. A restart takes less time.
 const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// Who leads a group, as far as known.
+/// The last known leader of a Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Leader {
     term: u64,
@@ -35,7 +37,7 @@ struct Leader {
     address: String,
 }
 
-/// The queue as this node knows it.
+/// This client's view of the queue's shards, leaders and nodes.
 #[derive(Clone, Debug, Default)]
 pub struct TopologyView {
     cluster_id: Bytes,
@@ -48,17 +50,18 @@ pub struct TopologyView {
 }
 
 impl TopologyView {
-    /// 16 octets; empty before the first node answered.
+    /// Returns the 16-byte cluster ID. Empty until the first node responds.
     pub fn cluster_id(&self) -> &[u8] {
         &self.cluster_id
     }
 
-    /// How many shards there are; 0 before the first node answered.
+    /// Returns the number of shards, or 0 until the first node responds.
     pub fn shards(&self) -> u32 {
         self.shards
     }
 
-    /// The shard of a message: the low byte of its id mod `shards`. 0 before the first node answered.
+    /// The shard of a message: the low byte of its id mod `shards`. 0 before the first node
+    /// answered.
     pub fn shard_of(&self, message: Ulid) -> u32 {
         u32::from(message.to_bytes()[15]) % self.shards.max(1)
     }
@@ -92,20 +95,21 @@ impl TopologyView {
         &self.nodes
     }
 
-    /// An estimate of cluster time, ms since 1970: what was heard last and the time since. `None` before any leader
-    /// has said it. Late by the way of one message, never early.
+    /// Estimates cluster time, in ms since the Unix epoch, as the last reported time plus the time
+    /// elapsed since. `None` until a leader has reported it. Lags by one message's latency and is
+    /// never ahead.
     pub fn cluster_time_ms(&self, now: Instant) -> Option<u64> {
         let (ms, received_at) = self.cluster_time?;
         let since = now.saturating_duration_since(received_at).as_millis();
         Some(ms.saturating_add(u64::try_from(since).unwrap_or(u64::MAX)))
     }
 
-    /// The version of the state machine that is in force: edges may send what it knows.
+    /// Returns the active state machine version. Edges may only send what this version supports.
     pub fn state_machine(&self) -> u32 {
         super::state_machine(self.state_machine)
     }
 
-    /// Why no node can be followed just now; `None` while one is.
+    /// Returns why no node can currently be watched, or `None` if one is.
     pub fn connection_error(&self) -> Option<&str> {
         self.connection_error.as_deref()
     }
@@ -118,7 +122,7 @@ impl TopologyView {
                 .any(|leader| leader.address == address)
     }
 
-    /// Everybody who could be asked: the configured ones, then those that were learned.
+    /// Returns all candidate addresses: configured ones first, then discovered ones.
     pub(super) fn addresses(&self, configured: &[String]) -> Vec<String> {
         let learned = self
             .nodes
@@ -131,7 +135,8 @@ impl TopologyView {
     pub fn choose_id(&self, now_ms: u64, random: u128) -> Ulid {
         let drawn = Ulid::from_parts(now_ms, random & ((1 << Ulid::RAND_BITS) - 1));
         let mut bytes = drawn.to_bytes();
-        // Going on from the drawn shard spreads the mail of a shard without a leader unevenly, for seconds.
+        // Probing linearly from the random shard spreads a leaderless shard's mail unevenly, but
+        // only for seconds.
         for _ in 0..self.shards {
             let id = Ulid::from_bytes(bytes);
             if self.known_leader(self.shard_of(id)).is_some() {
@@ -142,13 +147,14 @@ impl TopologyView {
         drawn
     }
 
-    /// Takes in what a node says. The leader of an older term is old news; in the same term a leader once known stays known. That
-    /// nobody is known in a later term hides no leader: a candidate may be the only node that ever heard of its term.
+    /// Merges a node's topology update. A known leader is not replaced by one from an older term,
+    /// nor cleared within the same term. A later term without a leader does not mask a reported
+    /// leader, because a candidate may be the only node that ever saw that term.
     pub fn merge(&mut self, update: Topology, now: Instant) {
         self.cluster_id = update.cluster_id;
         self.shards = update.shards;
         self.connection_error = None;
-        // It never goes back; some nodes hear of a new one before others.
+        // The version never decreases. Some nodes learn of a new one before others.
         self.state_machine = self.state_machine.max(update.state_machine);
         for group in update.groups {
             let new = Leader {
@@ -176,7 +182,8 @@ impl TopologyView {
                 .collect();
         }
         if update.cluster_time_ms > 0 {
-            // Nodes differ slightly, so the estimate goes back only when their clocks were set back.
+            // Nodes differ slightly, so the estimate goes back only when their clocks were set
+            // back.
             let before = self.cluster_time_ms(now).unwrap_or(0);
             let ms = update.cluster_time_ms;
             let was_set_back =
@@ -186,8 +193,8 @@ impl TopologyView {
     }
 }
 
-/// The nodes that are followed now. Two at a time, so that one that hangs, which nobody can tell from one that has
-/// nothing to say for six seconds, does not keep the others' elections from this client.
+/// Addresses of the nodes being watched. Two are watched at once, so a hung node cannot hide
+/// elections from this client. For six seconds a hung node is indistinguishable from an idle one.
 #[derive(Default)]
 struct WatchedNodes(Mutex<BTreeSet<String>>);
 
@@ -196,7 +203,7 @@ impl WatchedNodes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next address from `turn` on that nobody follows.
+    /// Claims the first unwatched address, starting at index `turn`.
     fn choose(&self, addresses: &[String], turn: usize) -> Option<String> {
         let mut followed = self.lock();
         let from = turn % addresses.len().max(1);
@@ -209,7 +216,7 @@ impl WatchedNodes {
         Some(address)
     }
 
-    /// Whether nobody is followed any more.
+    /// Releases an address. Returns whether no node is watched any more.
     fn leave(&self, address: &str) -> bool {
         let mut followed = self.lock();
         followed.remove(address);
@@ -217,7 +224,7 @@ impl WatchedNodes {
     }
 }
 
-/// Follows the topology at two nodes as long as the client lives, and at others when one cannot be followed.
+/// Watches the topology on two nodes for the client's lifetime, switching nodes on failure.
 pub(super) async fn follow(
     nodes: Arc<ConnectionPool>,
     publish: watch::Sender<Arc<TopologyView>>,
@@ -229,7 +236,7 @@ pub(super) async fn follow(
     tokio::join!(follower(turn), follower(turn + 1));
 }
 
-/// Follows one node after another.
+/// Watches one node at a time, moving to the next on failure.
 async fn follow_in_turn(
     nodes: &ConnectionPool,
     publish: &watch::Sender<Arc<TopologyView>>,
@@ -248,7 +255,7 @@ async fn follow_in_turn(
             return;
         }
         let Some(address) = followed.choose(&addresses, turn) else {
-            // The other one follows the only node that there is.
+            // The other watcher has the only node.
             tokio::time::sleep(BACKOFF_MAX).await;
             continue;
         };
@@ -281,7 +288,7 @@ async fn follow_in_turn(
     }
 }
 
-/// Returns why it ended.
+/// Watches one node until the stream ends, and returns the reason.
 async fn follow_one(
     nodes: &ConnectionPool,
     address: &str,
@@ -323,7 +330,7 @@ async fn follow_one(
                 .into();
         }
         if topology.shards == 0 {
-            // It has not met its cluster yet: leave it for one that has.
+            // The node has not joined its cluster yet, so try another.
             return "it knows no shards yet; the cluster is still being formed".into();
         }
         publish.send_modify(|view| Arc::make_mut(view).merge(topology, Instant::now()));
@@ -387,8 +394,8 @@ mod tests {
         assert_eq!(view.known_leader(0), Some("q3:7100"));
     }
 
-    /// A candidate said its term to its clients and died before any other node heard of it: the leader of the term before went on,
-    /// and no client asked it any more.
+    /// A candidate reported its term to clients and died before any other node saw it. The previous
+    /// term's leader continues, and clients must keep using it.
     #[test]
     fn leaderless_term_does_not_mask_older_leader() {
         let mut view = TopologyView::default();

@@ -1,42 +1,44 @@
-//! The tries of one request until it has an outcome: whom to ask, when to ask again, and what each answer means. A core: who leads and
-//! what time it is come in as arguments. `append.rs` and `settle.rs` drive it, and so does the simulation.
+//! Retry logic for one request: which node to call, when to retry and how to interpret responses.
+//! Does no I/O; topology and time are arguments. Driven by `append.rs`, `settle.rs` and the
+//! simulation.
 
 use std::time::{Duration, Instant};
 
 use super::{AppendResult, SettleOutcome, TopologyView};
 use crate::v1::{self, AppendAnswer, AppendOutcome, SettleAnswer};
 
-/// After the first retry, which is immediate, the next ones are this far apart.
+/// Delay between retries. The first retry is immediate.
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
-/// After so many tries of one request, topology is asked of another node: ours may be cut off.
+/// After this many attempts of one request, topology is fetched from another node, since the
+/// current one may be partitioned.
 const ATTEMPTS_BEFORE_NODE_SWITCH: u32 = 5;
 
-/// What became of one try.
+/// The result of one attempt.
 #[derive(Debug)]
 pub enum Reply<A> {
     /// The node answered.
     Answer(A),
     /// The request never left this process.
     NotWritten,
-    /// It was written, and no answer will come.
+    /// The request was written, but no response will arrive.
     Unknown,
-    /// Its deadline passed.
+    /// The request's deadline passed.
     Expired {
-        /// It was written before.
+        /// Whether the request had been written.
         written: bool,
     },
 }
 
-/// What comes before the next try.
+/// What to do before the next attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryDelay {
     /// Wait this long.
     pub wait: Duration,
-    /// Ask another node who leads.
+    /// Whether to fetch the topology from another node.
     pub switch_topology_node: bool,
 }
 
-/// The tries of one request to a shard's leader.
+/// Retry state of one request to a shard's leader.
 #[derive(Clone, Debug)]
 pub struct RetryState {
     shard: u32,
@@ -46,7 +48,8 @@ pub struct RetryState {
 }
 
 impl RetryState {
-    /// None was made yet. Without a deadline it is tried until there is an outcome.
+    /// Creates the state for a new request. Without a deadline, retries continue until there is an
+    /// outcome.
     pub fn new(shard: u32, deadline: Option<Instant>) -> RetryState {
         RetryState {
             shard,
@@ -56,8 +59,9 @@ impl RetryState {
         }
     }
 
-    /// Where the next try goes: where the last answer pointed, to the leader that topology names, or, every second
-    /// try, to the next node: what we believe may be what is wrong. `configured`: addresses that are always known.
+    /// Returns the address for the next attempt: the last redirect hint, or else the known leader.
+    /// Every second attempt rotates through the nodes instead, since the known leader may be wrong.
+    /// `configured` lists the seed addresses.
     pub fn target(&mut self, view: &TopologyView, configured: &[String]) -> String {
         if let Some(hint) = self.set_leader_hint.take() {
             return hint;
@@ -69,19 +73,20 @@ impl RetryState {
         }
         let addresses = view.addresses(configured);
         let turn = (self.shard as usize).wrapping_add(self.count as usize);
-        // Without any address there is nobody to ask; the empty one is refused as such.
+        // With no addresses, return an empty one, which the caller rejects as invalid.
         addresses
             .get(turn % addresses.len().max(1))
             .cloned()
             .unwrap_or_default()
     }
 
-    /// Takes the address from a NotLeader; empty when the node knows none.
+    /// Records the leader address from a `NotLeader` response. It is empty if the node knows no
+    /// leader.
     pub fn hint(&mut self, address: &str) {
         self.set_leader_hint = (!address.is_empty()).then(|| address.to_owned());
     }
 
-    /// A try had no outcome.
+    /// Records a failed attempt and returns what to do before the next one.
     pub fn next_retry(&mut self) -> RetryDelay {
         self.count = self.count.saturating_add(1);
         RetryDelay {
@@ -93,17 +98,17 @@ impl RetryState {
         }
     }
 
-    /// When it is given up.
+    /// Returns the request's deadline.
     pub fn deadline(&self) -> Option<Instant> {
         self.deadline
     }
 
-    /// It is time to give up.
+    /// Whether the deadline has passed.
     pub fn is_expired(&self, now: Instant) -> bool {
         self.deadline.is_some_and(|deadline| now >= deadline)
     }
 
-    /// What the queue made of results; `None`: they are to be settled again.
+    /// Interprets a settle response. Returns `None` if the request must be retried.
     pub fn handle_settle_answer(&mut self, answer: &SettleAnswer) -> Option<SettleOutcome> {
         match answer.outcome() {
             v1::SettleOutcome::Applied => return Some(SettleOutcome::Applied),
@@ -118,17 +123,17 @@ impl RetryState {
     }
 }
 
-/// The tries of an append: all of them with the same id, so that it takes effect once.
+/// Retry state of an append. All attempts use the same message ID, so it takes effect once.
 #[derive(Clone, Debug)]
 pub struct AppendRetryState {
-    /// Whom to ask, and when.
+    /// Target selection and retry timing.
     pub tries: RetryState,
-    /// One of them was written and never answered.
+    /// Whether some attempt was written but never answered.
     unknown: bool,
 }
 
 impl AppendRetryState {
-    /// None was made yet.
+    /// Creates the state for a new append.
     pub fn new(shard: u32, deadline: Option<Instant>) -> AppendRetryState {
         AppendRetryState {
             tries: RetryState::new(shard, deadline),
@@ -136,7 +141,8 @@ impl AppendRetryState {
         }
     }
 
-    /// How the append ended by what became of a try; `None`: it is to be tried again, when [`RetryState::next_retry`] says.
+    /// Interprets the result of an attempt. Returns `None` if the append must be retried, as
+    /// scheduled by [`RetryState::next_retry`].
     pub fn handle_reply(&mut self, reply: Reply<AppendAnswer>) -> Option<AppendResult> {
         let answer = match reply {
             Reply::Answer(answer) => answer,
@@ -173,7 +179,7 @@ impl AppendRetryState {
         Some(result)
     }
 
-    /// There was no outcome in time.
+    /// Returns the result for an append that timed out.
     pub fn timeout_result(&self) -> AppendResult {
         AppendResult::GaveUp {
             unknown: self.unknown,

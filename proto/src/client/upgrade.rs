@@ -1,11 +1,11 @@
-//! The version of the state machine: who may use what.
+//! State machine versions, which determine the features that nodes may use.
 
-/// The newest version whose facts this program's edges and delivery nodes know.
+/// The newest state machine version that this program's edge and delivery nodes support.
 pub const STATE_MACHINE: u32 = 5;
-/// What a program knows that does not say it.
+/// The version assumed for a program that does not report one.
 pub const STATE_MACHINE_UNSAID: u32 = 3;
 
-/// A version as it travels: 0 is said by programs of a time when nobody asked.
+/// Decodes a wire version. Older programs send 0, which maps to the default.
 pub fn state_machine(reported: u32) -> u32 {
     match reported {
         0 => STATE_MACHINE_UNSAID,

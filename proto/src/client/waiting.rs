@@ -1,4 +1,5 @@
-//! Going through what waits, and whether any of it still needs what is declared no more.
+//! Scans queued mail, and checks whether any of it depends on a domain that was removed from the
+//! config.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -12,19 +13,19 @@ use crate::tls::MESSAGE_BYTES_MAX;
 use crate::v1::admin_client::AdminClient as Stub;
 use crate::v1::{ItemFilter, ItemRef, ItemSummary, ListRequest, SummaryRequest};
 
-/// Items asked for at once.
+/// Items requested per page.
 const PAGE_ITEMS: u32 = 1_000;
 
-/// A domain that is declared no more, as far as waiting mail depends on it.
+/// A domain removed from the config, with the properties that queued mail may depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RemovedDomain<'a> {
-    /// Lower-case A-label; `*.shop.example` is all below shop.example.
+    /// Lowercase A-label. `*.shop.example` matches all subdomains of `shop.example`.
     pub domain: &'a str,
-    /// Who answered for its mail.
+    /// The tenant that owned the domain.
     pub tenant: &'a str,
-    /// Its mail is signed.
+    /// Whether the domain signs its mail.
     pub signs: bool,
-    /// No mail was accepted on its terms after this time, ms since 1970.
+    /// The latest time mail was accepted under this domain's config, in ms since the Unix epoch.
     pub until_ms: u64,
 }
 
@@ -34,7 +35,7 @@ impl RemovedDomain<'_> {
         item.arrived_ms <= self.until_ms && (theirs || self.matches_destination(&item.destination))
     }
 
-    /// Mail to this destination went by it. `*` takes none.
+    /// Whether the domain matches this destination. A bare `*` matches none.
     fn matches_destination(&self, destination: &str) -> bool {
         match self.domain.strip_prefix('*') {
             Some(below) => !below.is_empty() && destination.ends_with(below),
@@ -48,11 +49,11 @@ fn stub(channel: Channel) -> Stub<Channel> {
 }
 
 impl AdminClient {
-    /// Shows `each` the items that match, shard after shard, until it breaks off. A queue node may know less of the filter than this
-    /// program, and gives items that do not match as well.
+    /// Calls `each` for every matching item, shard by shard, until it returns `Break`. An older
+    /// queue node may ignore parts of the filter and also return non-matching items.
     ///
     /// # Errors
-    /// Nobody answered for a shard.
+    /// Fails if a shard does not respond.
     pub async fn visit(
         &self,
         filter: &ItemFilter,
@@ -89,11 +90,12 @@ impl AdminClient {
         Ok(())
     }
 
-    /// Which of these domains mail still needs that came while they were declared: mail to the domain; and where the domain signs, any of
-    /// its tenant's, for whose name stands in From is not among what the queue knows of a message. One answer for each, in their order.
+    /// Returns, for each removed domain in order, whether mail accepted before its removal still
+    /// needs it. That is mail to the domain or, if the domain signs, any mail of its tenant,
+    /// because the queue does not know a message's From header field.
     ///
     /// # Errors
-    /// Nobody answered for a shard.
+    /// Fails if a shard does not respond.
     pub async fn domains_still_needed(
         &self,
         former: &[RemovedDomain<'_>],
@@ -120,7 +122,7 @@ impl AdminClient {
         let Some(arrived_until_ms) = open.iter().map(|n| former[*n].until_ms).max() else {
             return Ok(needed);
         };
-        // Of one domain that signs nothing only its own mail comes.
+        // For a single non-signing domain, fetch only the mail addressed to it.
         let alone = open.first().map(|n| former[*n]);
         let is_one = |one: &RemovedDomain<'_>| !one.signs && !one.domain.starts_with('*');
         let alone = alone.filter(|one| open.len() == 1 && is_one(one));
@@ -143,10 +145,10 @@ impl AdminClient {
         Ok(needed)
     }
 
-    /// The queue's own time: no message that is in it came later. ms since 1970.
+    /// Returns the queue's time, in ms since the Unix epoch. No queued message arrived later.
     ///
     /// # Errors
-    /// Nobody answered for a shard.
+    /// Fails if a shard does not respond.
     pub async fn time_ms(&self) -> Result<u64, CallError> {
         let shards = self.client().ready(REQUEST_DEADLINE).await?.shards();
         let times = (0..shards).map(|shard| async move {

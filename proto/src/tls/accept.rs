@@ -1,4 +1,5 @@
-//! The listening side: TCP and TLS done before tonic sees a connection, with the caller's identity in each request.
+//! The server side of inter-node TLS. Completes the handshake before tonic sees a connection, and
+//! attaches the caller's identity to each request.
 
 use std::io;
 use std::net::SocketAddr;
@@ -24,18 +25,21 @@ use super::{
 use crate::LogLimiter;
 use crate::identity::Peer;
 
-/// A handshake that is not done by then is dropped: a sane one takes milliseconds.
+/// TLS handshake timeout. A normal handshake takes milliseconds.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Handshakes under way at once; more wait in the kernel's backlog. Each costs some 30 KiB.
+/// Maximum concurrent handshakes, at about 30 KiB each. Further connections wait in the kernel's
+/// backlog.
 const HANDSHAKES_MAX: usize = 256;
-/// After a failing accept (no descriptors left) the next try waits this long.
+/// Delay after a failed accept, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Of refused connections one in so long is written to the log: whoever reaches the port can make any number of them.
+/// Minimum interval between log lines for rejected connections. Anyone who can reach the port can
+/// cause them.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 static REJECTION_LOG: LogLimiter = LogLimiter::new(REJECTION_LOG_INTERVAL);
 
-/// A gRPC server with this cluster's windows and pings; for `serve_with_incoming(incoming(..))`.
+/// Returns a gRPC server builder with the cluster's HTTP/2 window and keepalive settings. Use with
+/// `serve_with_incoming(incoming(..))`.
 pub fn server() -> Server {
     Server::builder()
         .initial_stream_window_size(WINDOW_BYTES)
@@ -45,8 +49,8 @@ pub fn server() -> Server {
         .http2_keepalive_timeout(Some(PING_TIMEOUT))
 }
 
-/// Accepts connections and shakes hands, many at once: a slow or broken one holds up nobody. The stream ends never;
-/// dropping it closes the listener.
+/// Accepts connections and runs TLS handshakes concurrently, so a slow client cannot block others.
+/// The stream never ends; dropping it closes the listener.
 pub fn incoming(listener: TcpListener, tls: Arc<NodeTls>) -> Incoming {
     let (done, ready) = mpsc::channel(HANDSHAKES_MAX);
     tokio::spawn(accept(listener, tls, done));
@@ -56,7 +60,7 @@ pub fn incoming(listener: TcpListener, tls: Arc<NodeTls>) -> Incoming {
     }
 }
 
-/// Connections whose handshake is done.
+/// A stream of connections that have completed the TLS handshake.
 #[derive(Debug)]
 pub struct Incoming {
     ready: mpsc::Receiver<TlsIo>,
@@ -64,8 +68,8 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// Its connections break when `shutdown` is cancelled. A server that ends waits for the streams that stand, and some
-    /// stand for ever; who is at their other end must notice and go elsewhere.
+    /// Aborts all accepted connections when `shutdown` is cancelled. Graceful shutdown waits for
+    /// open streams, and some never end, so their clients must be forced to reconnect elsewhere.
     pub fn with_shutdown(self, shutdown: CancellationToken) -> Incoming {
         let shutdown = Some(shutdown);
         Incoming { shutdown, ..self }
@@ -110,7 +114,7 @@ async fn accept(listener: TcpListener, tls: Arc<NodeTls>, done: mpsc::Sender<Tls
                     drop(permit);
                     match result {
                         Ok(Ok(io)) => {
-                            // The server is gone: so is its connection.
+                            // If the server has stopped, the connection is dropped.
                             let _ = done.send(io).await;
                         }
                         Ok(Err(error)) => {
@@ -132,7 +136,7 @@ async fn accept(listener: TcpListener, tls: Arc<NodeTls>, done: mpsc::Sender<Tls
     }
 }
 
-/// A connection came to nothing: counted, and now and then logged.
+/// Counts a failed connection and logs it, rate-limited.
 fn record_rejection(why: &'static str, address: SocketAddr, error: &str) {
     metrics::counter!("postroad_connections_refused_total", "why" => why).increment(1);
     if let Some(withheld) = REJECTION_LOG.try_log(Instant::now()) {
@@ -182,7 +186,7 @@ impl AsyncRead for TlsIo {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // HTTP/2 always reads, so this always wakes.
+        // HTTP/2 always has a read pending, so cancellation always wakes the task.
         if let Some(shutdown) = &mut self.shutdown
             && shutdown.as_mut().poll(cx).is_ready()
         {

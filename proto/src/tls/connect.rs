@@ -1,4 +1,4 @@
-//! The calling side: a connector for tonic that speaks our TLS.
+//! The client side of inter-node TLS: a connector for tonic.
 
 use std::error::Error;
 use std::fmt::Write;
@@ -20,11 +20,13 @@ use tower::Service;
 
 use super::{HTTP2_FRAME_BYTES, NodeTls, PING_INTERVAL, PING_TIMEOUT, WINDOW_BYTES, verify};
 
-/// TCP and TLS together. A dead address must not hold up the try of the next one.
+/// Timeout for TCP connect and TLS handshake together. A dead address must not delay trying the
+/// next one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An endpoint for `host:port` with this cluster's windows and pings; use it with
-/// `connect_with_connector_lazy(Connector::new(..))`. The scheme is http because tonic must not add TLS of its own.
+/// Builds an endpoint for `host:port` with the cluster's HTTP/2 window and keepalive settings. Use
+/// with `connect_with_connector_lazy(Connector::new(..))`. The scheme is `http` so that tonic does
+/// not add its own TLS.
 pub fn endpoint(address: &str) -> Result<Endpoint, String> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|_| format!("{address:?} is no address; expected host:port"))?;
@@ -48,12 +50,13 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// To any queue node of the cluster.
+    /// Creates a connector that accepts any queue node of the cluster.
     pub fn new(tls: Arc<NodeTls>) -> Connector {
         Connector { tls, name: None }
     }
 
-    /// Only to the queue node whose certificate has this name (its node id).
+    /// Creates a connector that accepts only the queue node whose certificate has this name (its
+    /// node ID).
     pub fn to_node(tls: Arc<NodeTls>, name: &str) -> Connector {
         Connector {
             tls,
@@ -63,13 +66,13 @@ impl Connector {
 
     async fn connect(self, uri: Uri) -> io::Result<TokioIo<TlsStream<TcpStream>>> {
         let host = uri.host().unwrap_or_default();
-        // An IPv6 literal stands in brackets in a URI and without them in a socket address.
+        // An IPv6 literal has brackets in a URI, but not in a socket address.
         let bare_host = host.trim_start_matches('[').trim_end_matches(']');
         let port = uri.port_u16().unwrap_or_default();
         let attempt = async {
             let socket = TcpStream::connect((bare_host, port)).await?;
             socket.set_nodelay(true)?;
-            // Names are not checked and not sent; the library wants one.
+            // rustls requires a server name, but it is neither checked nor sent.
             let name = ServerName::try_from("queue").map_err(io::Error::other)?;
             TlsConnector::from(self.tls.client_config())
                 .connect(name, socket)
@@ -122,7 +125,8 @@ impl Service<Uri> for Connector {
     }
 }
 
-/// An error with all that caused it, each text once: what tonic says ("transport error") helps nobody.
+/// Formats an error with its chain of causes, without duplicates. tonic's own "transport error" is
+/// not informative.
 pub fn format_error_chain(error: &(dyn Error + 'static)) -> String {
     let mut text = String::new();
     let mut refused = false;
@@ -143,7 +147,7 @@ pub fn format_error_chain(error: &(dyn Error + 'static)) -> String {
         };
         match next.and_then(|e| e.downcast_ref::<rustls::Error>()) {
             Some(rustls::Error::AlertReceived(_)) => refused = true,
-            // Our own words, without the library's around them.
+            // Return our verifier's message without the rustls wrapper text.
             Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(other))) => {
                 return other.0.to_string();
             }

@@ -1,11 +1,12 @@
-//! The TLS between nodes: version 1.3, both sides with a certificate of the cluster's CA.
+//! Mutual TLS 1.3 between nodes, with certificates from the cluster's CA.
 //!
-//! rustls cannot check URI names, so one verifier of ours ([`verify`]) checks the chain, the time, the cluster and the
-//! role; DNS names are not looked at. [`NodeTls`] is re-read when its files change: connections that exist go on,
-//! new handshakes use the new pair.
+//! rustls cannot check URI names, so a custom verifier ([`verify`]) checks the chain, validity
+//! period, cluster and role. DNS names are ignored. [`NodeTls`] reloads its files when they change:
+//! existing connections continue and new handshakes use the new certificate.
 //!
 //! # Diagnostics
-//! [`TlsError`] at start ends the process: the files are wrong. Later a bad file is logged and the former pair stays.
+//! A [`TlsError`] at startup ends the process. After that, an invalid file is logged and the
+//! previous certificate stays in use.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -29,23 +30,24 @@ pub use connect::{Connector, endpoint, format_error_chain};
 use verify::Verifier;
 pub use verify::verify_leaf;
 
-/// How often the files are looked at, at most; a handshake looks.
+/// Minimum interval between checks for changed files. Handshakes trigger the check.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
-/// How often [`NodeTls::follow`] looks: a handshake looks by itself, but nodes that are connected shake no hands for weeks.
-/// Each step of a CA rotation waits for it.
+/// How often [`NodeTls::follow`] checks the files. Connected nodes may go weeks without a
+/// handshake, and each step of a CA rotation waits for this check.
 const FOLLOW_INTERVAL: Duration = RELOAD_INTERVAL;
-/// What both sides speak inside TLS.
+/// The ALPN protocol ID: HTTP/2.
 const ALPN: &[u8] = b"h2";
 
-/// HTTP/2 window of a stream and of a connection, octets. The protocol's 64 KiB hold eight bodies of 8 KiB; this
-/// holds what a 10 Gbit/s link carries in 6 ms.
+/// HTTP/2 stream and connection window, in bytes. The default 64 KiB holds eight 8 KiB bodies; this
+/// holds 6 ms of a 10 Gbit/s link.
 pub const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// Largest gRPC message, octets: a frame of 1 MiB of bodies with its envelopes, and a body of 1 MiB that shares its
-/// frame with nothing.
+/// Maximum gRPC message size, in bytes. Fits a frame with 1 MiB of bodies plus envelopes, or a
+/// single 1 MiB body.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// HTTP/2 frame, octets: four TLS records. The protocol's 16 KiB cost a tenth more CPU with bodies of 10 KiB.
+/// HTTP/2 frame size in bytes, equal to four TLS records. The default 16 KiB costs 10% more CPU
+/// with 10 KiB bodies.
 const HTTP2_FRAME_BYTES: u32 = 64 * 1024;
-/// A ping this often, also when nothing else is said.
+/// Keepalive ping interval, also on idle connections.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// A peer that has not answered a ping for this long is dead.
 const PING_TIMEOUT: Duration = Duration::from_secs(4);
@@ -58,22 +60,22 @@ pub enum TlsError {
         "cannot read {path}: {source}; make certificates with: postroad pki issue --role ROLE --out DIR"
     )]
     Read {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// A file holds something else.
+    /// A file has invalid content.
     #[error("{path}: {problem}")]
     Bad {
-        /// Which.
+        /// The file.
         path: PathBuf,
-        /// What is wrong with it, and what to do.
+        /// What is wrong with the file and how to fix it.
         problem: String,
     },
 }
 
-/// A node's key pair and the CA that it trusts, read from a folder and kept fresh.
+/// A node's certificate, key and trusted CA, loaded from a directory and reloaded on change.
 #[derive(Debug)]
 pub struct NodeTls {
     dir: PathBuf,
@@ -81,25 +83,25 @@ pub struct NodeTls {
     last_check: Mutex<LastCheck>,
 }
 
-/// When the files were looked at last, and how they were.
+/// The time and result of the last check for changed files.
 #[derive(Debug)]
 struct LastCheck {
     at: Instant,
     stamps: FileStamps,
-    /// What the system said when it did not let us read them: it may have been short of something, so they are read again though they
-    /// look the same.
+    /// The last read error. It may be a transient resource shortage, so the files are reread even
+    /// if unchanged.
     read_error: Option<String>,
 }
 
-/// Time and size of the three files; a file that is not there has none.
+/// Modification time and size of the three files. `None` for a missing file.
 type FileStamps = [Option<(SystemTime, u64)>; 3];
 
-/// What one reading of the files gave.
+/// The identity and TLS configs from one load of the files.
 #[derive(Debug)]
 struct Material {
     identity: Identity,
     ca_pem: Vec<u8>,
-    /// When the node's own certificate ends, and the CA's, seconds since the Unix epoch.
+    /// Expiry of the node's certificate and of the CA's, in seconds since the Unix epoch.
     expiries: [Option<i64>; 2],
     /// [`short_hash`] of the node's own certificate in DER, and of the bundle's file.
     hashes: [u64; 2],
@@ -110,7 +112,7 @@ struct Material {
 impl NodeTls {
     /// Reads `ca.crt`, `tls.crt` and `tls.key` of `dir`.
     pub fn load(dir: &Path) -> Result<NodeTls, TlsError> {
-        // The stamps come first: a change while reading is then seen at the next look.
+        // Take the stamps first, so that a change during the read is seen by the next check.
         let stamps = stamps(dir);
         let material = read(dir)?;
         publish_metrics(&material);
@@ -125,8 +127,8 @@ impl NodeTls {
         })
     }
 
-    /// Looks at the files from time to time as long as anybody uses this, so that logs and metrics say what lies there.
-    /// Call it inside of a runtime.
+    /// Spawns a task that checks the files periodically while this value is alive, keeping logs and
+    /// metrics current. Must be called inside a tokio runtime.
     pub fn follow(self: &Arc<NodeTls>) {
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
@@ -140,12 +142,12 @@ impl NodeTls {
         });
     }
 
-    /// Who this node is.
+    /// Returns this node's identity.
     pub fn identity(&self) -> Identity {
         self.material().identity.clone()
     }
 
-    /// The CA bundle in use, as it stands in the file: its hash is what a node acknowledges.
+    /// Returns the raw CA bundle in use. A node acknowledges the bundle by its hash.
     pub fn ca_pem(&self) -> Vec<u8> {
         self.material().ca_pem.clone()
     }
@@ -165,7 +167,7 @@ impl NodeTls {
             .clone()
     }
 
-    /// The pair for a new handshake, read again if the files changed.
+    /// Returns the TLS material for a new handshake, reloading it if the files changed.
     fn reload_if_changed(&self) -> Arc<Material> {
         let mut last_check = self
             .last_check
@@ -179,7 +181,8 @@ impl NodeTls {
         if found == last_check.stamps && last_check.read_error.is_none() {
             return self.material();
         }
-        // Recorded even when the reading fails: one line for each change, not one for each handshake.
+        // Record the stamps even if the read fails, to log once per change rather than once per
+        // handshake.
         last_check.stamps = found;
         let previous_error = last_check.read_error.take();
         let read = read(&self.dir);
@@ -206,7 +209,7 @@ impl NodeTls {
         self.material()
     }
 
-    /// Forgets when the files were looked at, so that a test need not wait.
+    /// Makes the next handshake check the files, so that tests need not wait.
     #[doc(hidden)]
     pub fn force_recheck(&self) {
         let mut last_check = self
@@ -219,7 +222,8 @@ impl NodeTls {
     }
 }
 
-/// Shows in the metrics what is in use. Alerts read the expiry, and the operator reads both as the acknowledgement of a CA rotation.
+/// Publishes the certificates' expiry and hashes as metrics. Alerts use the expiry, and the
+/// operator uses both to confirm a CA rotation.
 fn publish_metrics(material: &Material) {
     for (which, hash) in ["node", "ca"].into_iter().zip(material.hashes) {
         metrics::gauge!("postroad_node_certificate_hash", "certificate" => which).set(hash as f64);
@@ -239,7 +243,7 @@ fn stamps(dir: &Path) -> FileStamps {
     })
 }
 
-/// A file that holds something else than it should, or cannot be read.
+/// Converts a file read or content error into a TLS error.
 fn from_file_error(error: FileError) -> TlsError {
     match error {
         FileError::Read { path, source } => TlsError::Read { path, source },
@@ -280,7 +284,7 @@ fn read(dir: &Path) -> Result<Material, TlsError> {
     let key = read_private_key(&key_path).map_err(from_file_error)?;
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()));
     let provider = Arc::new(aws_lc_rs::default_provider());
-    // What the library says of a key is not passed on.
+    // Never expose the library's error text about a private key.
     let key_mismatch = || {
         let text =
             format!("does not fit {NODE_CERTIFICATE}; put both files of one certificate there");
@@ -302,7 +306,7 @@ fn read(dir: &Path) -> Result<Material, TlsError> {
         .collect();
 
     let identity = verify::identity_of(&chain[0]).map_err(|e| bad(&cert_path, e.to_string()))?;
-    // One verifier for each side: clients of any role may come in, and only queue nodes are gone to.
+    // One verifier per direction: inbound accepts any role, outbound only queue nodes.
     let verifier = |roles: &'static [Role]| {
         Arc::new(Verifier::new(
             identity.cluster.clone(),
@@ -378,7 +382,7 @@ fn configs(
 mod tests {
     use super::*;
 
-    /// They were read again only when a file changed.
+    /// A read error must trigger a reload even if the files appear unchanged.
     #[test]
     fn certificates_that_could_not_be_read_are_tried_again() {
         let dir = tempfile::tempdir().unwrap();
@@ -389,14 +393,14 @@ mod tests {
             crate::pki::issue(&ca, Role::Queue, name, out).unwrap();
         }
         let tls = NodeTls::load(&node).unwrap();
-        // Nobody can read a directory as a file.
+        // Replace the key with a directory to cause a read error.
         let key = node.join(NODE_KEY);
         fs::remove_file(&key).unwrap();
         fs::create_dir(&key).unwrap();
         tls.force_recheck();
         assert_eq!(tls.reload_if_changed().identity.name, "1");
 
-        // It can be, and looks as at the last look.
+        // Make the key readable again, with stamps that match the last check.
         fs::remove_dir(&key).unwrap();
         for file in [NODE_CERTIFICATE, NODE_KEY] {
             fs::copy(next.join(file), node.join(file)).unwrap();

@@ -1,4 +1,4 @@
-//! The verifier: the chain up to our CA, the time, the cluster and the role.
+//! Verifies peer certificates: chain to the cluster CA, validity period, cluster name and role.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use webpki::{EndEntityCert, KeyUsage};
 
 use crate::identity::{Identity, Role};
 
-/// Why a certificate is refused, for a person.
+/// Why a certificate was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum VerifyError {
-    /// It cannot be read, or names nobody.
+    /// The certificate is unreadable or carries no identity.
     NoIdentity(String),
-    /// Made by another CA, expired, not for this use.
+    /// Chain validation failed: unknown CA, expired or wrong key usage.
     Chain(Identity, webpki::Error),
-    /// Signed by our CA, but of a cluster with another name.
+    /// Signed by our CA, but for a different cluster name.
     Cluster { found: Identity, ours: String },
-    /// Another role than this connection is for.
+    /// The role is not allowed on this connection.
     Role {
         found: Identity,
         wanted: &'static [Role],
@@ -83,7 +83,7 @@ impl fmt::Display for VerifyError {
     }
 }
 
-/// A span as a person says it.
+/// Formats a number of seconds for display.
 fn format_duration(seconds: u64) -> String {
     match seconds {
         0..=119 => format!("{seconds} s"),
@@ -93,7 +93,7 @@ fn format_duration(seconds: u64) -> String {
     }
 }
 
-/// Who a certificate names; nothing else of it is checked.
+/// Extracts the identity from a certificate without verifying it.
 pub(crate) fn identity_of(cert: &CertificateDer<'_>) -> Result<Identity, VerifyError> {
     let parsed = EndEntityCert::try_from(cert)
         .map_err(|e| VerifyError::NoIdentity(format!("it cannot be read ({e})")))?;
@@ -111,7 +111,7 @@ pub(crate) fn identity_of(cert: &CertificateDer<'_>) -> Result<Identity, VerifyE
     }
 }
 
-/// Checks certificates of the other side, for servers and for clients.
+/// Verifies peer certificates, for both servers and clients.
 pub(crate) struct Verifier {
     cluster: String,
     roles: &'static [Role],
@@ -134,7 +134,7 @@ impl Verifier {
         }
     }
 
-    /// The whole check.
+    /// Verifies the chain, validity period, cluster and role, and returns the identity.
     pub(crate) fn check(
         &self,
         cert: &CertificateDer<'_>,
@@ -172,7 +172,8 @@ impl Verifier {
     }
 }
 
-/// Verifies a leaf as a node of its cluster would that trusts this bundle. Both are PEM.
+/// Verifies a leaf certificate as a node of its cluster would if it trusted `bundle`. Both
+/// arguments are PEM.
 pub fn verify_leaf(bundle: &str, leaf: &str, now: SystemTime) -> Result<(), String> {
     let read = |pem: &str| keys::certificates(pem.as_bytes()).map_err(|fault| fault.to_string());
     let mut anchors = Vec::new();
@@ -200,7 +201,7 @@ pub fn verify_leaf(bundle: &str, leaf: &str, now: SystemTime) -> Result<(), Stri
     }
 }
 
-/// Our text travels inside rustls' error; the peer gets an alert without it.
+/// Wraps the rejection in a rustls error. The peer only gets an alert, without the text.
 fn to_rustls_error(refusal: VerifyError) -> rustls::Error {
     CertificateError::Other(OtherError(Arc::new(refusal))).into()
 }

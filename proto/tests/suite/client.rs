@@ -1,4 +1,5 @@
-//! The client against scripted queue nodes: redirects, broken streams, giving up, and ten thousand at once.
+//! Tests the client against scripted queue nodes: redirects, broken streams, timeouts and 10,000
+//! concurrent appends.
 
 use std::time::Duration;
 
@@ -29,7 +30,7 @@ async fn a_redirect_is_followed() {
     )
     .await;
     let hint = leader.address.clone();
-    // The first believes to lead until it is asked.
+    // The first node advertises itself as leader, but redirects requests.
     let first = start(
         pki.node(Role::Queue, "1"),
         |me| led_by(me, 1, &[me]),
@@ -208,7 +209,7 @@ async fn settle_retries_until_there_is_an_outcome() {
         },
     )
     .await;
-    // Its limit for appends does not count here.
+    // The append deadline does not apply to settles.
     let client = pki.client(Role::Delivery, &[&node.address], Duration::from_millis(1));
     client.ready(LONG).await.unwrap();
     let item = Some(ItemRef {
@@ -293,7 +294,7 @@ async fn lease_stream_is_bidirectional() {
 async fn ten_thousand_appends_are_answered_out_of_order() {
     let pki = Pki::new("mail");
     let (listener, address) = listen().await;
-    // Each message has its own outcome, so that an answer given to the wrong one shows.
+    // Outcomes vary by message, so that a mismatched response is detected.
     let outcome = |id: Ulid| match id.random() % 3 {
         0 => AppendOutcome::Created,
         1 => AppendOutcome::AlreadyQueued,

@@ -1,4 +1,4 @@
-//! Who gets in and who does not, over real sockets, and what the refusals say.
+//! Tests which peers are accepted or rejected over real sockets, and the error messages.
 
 use std::fs;
 use std::time::Duration;
@@ -44,7 +44,8 @@ async fn a_node_of_another_cluster_is_refused_on_both_sides() {
         "{error}"
     );
 
-    // The same name and another CA is another cluster too; here the server finds out, as the client trusts it.
+    // A certificate from a different CA also belongs to another cluster. Here the mismatch is
+    // detected when the files are loaded.
     let mixed = theirs.issue(Role::Edge, "mixed");
     fs::copy(ours.dir.path().join("ca/ca.crt"), mixed.join("ca.crt")).unwrap();
     let error = NodeTls::load(&mixed).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! The part of the log that raft-rs reads, in memory.
+//! In-memory log storage for raft-rs.
 
 use std::collections::VecDeque;
 
@@ -7,10 +7,10 @@ use raft::storage::{GetEntriesContext, RaftState};
 use raft::{Storage, StorageError};
 use wal::EntryKind;
 
-/// What an entry takes besides its data, octets, as Raft limits messages.
+/// Per-entry overhead in bytes, for Raft's message size limit.
 const ENTRY_OVERHEAD: u64 = 32;
 
-/// The entries from some index on.
+/// A suffix of the Raft log, held in memory.
 pub struct MemoryStorage {
     hard_state: HardState,
     members: ConfState,
@@ -30,7 +30,7 @@ impl MemoryStorage {
         }
     }
 
-    /// Adds entries; what stands at their indexes or behind them goes.
+    /// Appends entries, replacing any at the same or later indexes.
     pub fn append(&mut self, entries: &[Entry]) {
         if let Some(first) = entries.first() {
             let kept = first.index.saturating_sub(self.before.0 + 1);
@@ -39,19 +39,19 @@ impl MemoryStorage {
         }
     }
 
-    /// See the Raft paper.
+    /// Stores Raft's term, vote and commit index.
     pub fn set_hard_state(&mut self, state: HardState) {
         self.hard_state = state;
     }
 
-    /// Lets go of entries up to `index`.
+    /// Discards entries up to `index`.
     pub fn compact(&mut self, index: u64) {
         while let Some(entry) = self.entries.pop_front_if(|entry| entry.index <= index) {
             self.before = (entry.index, entry.term);
         }
     }
 
-    /// Index and term of the last entry that is gone.
+    /// Returns the index and term of the last discarded entry.
     pub fn last_compacted(&self) -> (u64, u64) {
         self.before
     }
@@ -109,12 +109,12 @@ impl Storage for MemoryStorage {
     }
 
     fn snapshot(&self, _index: u64, _to: u64) -> raft::Result<Snapshot> {
-        // A follower so far behind is none that this load leaves behind; Raft asks again later.
+        // This workload never leaves a follower that far behind. Raft retries later.
         Err(StorageError::SnapshotTemporarilyUnavailable.into())
     }
 }
 
-/// As the log has it.
+/// Converts a Raft entry to the log's type.
 pub fn to_log(mut entry: Entry) -> wal::Entry {
     wal::Entry {
         index: entry.index,
@@ -125,7 +125,7 @@ pub fn to_log(mut entry: Entry) -> wal::Entry {
     }
 }
 
-/// As the log has it.
+/// Converts a Raft hard state to the log's type.
 pub fn hard_state_to_log(state: &HardState) -> wal::HardState {
     wal::HardState {
         term: state.term,

@@ -1,4 +1,4 @@
-//! Fills a history and a queue as fast as they take it.
+//! Fills a history and a queue as fast as possible.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::KeepRunning;
 const AGE_MS: u64 = 167 * 3_600_000;
 /// Messages between syncs, so that the store's buffer never overflows.
 const SYNC_MESSAGES: u64 = 10_000;
-/// Appends that wait for their answer at a time.
+/// The number of concurrent appends.
 const IN_FLIGHT: u64 = 256;
 
 /// Writes two events for each finished message, without the state machine that makes

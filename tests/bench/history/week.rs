@@ -27,16 +27,17 @@ const RETRY_MS: u64 = 300_000;
 const DOMAINS: f64 = 100_000.0;
 /// Messages between syncs, so that the store's buffer never overflows.
 const SYNC_MESSAGES: u64 = 10_000;
-/// A sync that takes longer hangs.
+/// A sync that takes longer is considered hung.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
-/// The made-up entries follow this index. The real node's entries stay below it, so the store ignores them as replayed.
+/// The synthetic entries follow this index. The real node's entries stay below it, so the store
+/// ignores them as replayed.
 const BASE_INDEX: u64 = 1_000_000;
 const SESSION: LeaseSessionId = LeaseSessionId(BASE_INDEX + 1);
 
 /// The columns of a report that are compared.
 pub const COLUMNS: [&str; 4] = ["accepted", "delivered", "deferred", "bounced"];
 
-/// One message, and what becomes of it.
+/// One generated message and its outcome.
 #[derive(Clone)]
 pub struct Mail {
     pub id: Ulid,
@@ -49,7 +50,7 @@ pub struct Mail {
     tenant: String,
 }
 
-/// What was written, counted without looking at any event.
+/// The expected totals, counted independently of the events.
 #[derive(Default)]
 pub struct Week {
     /// The [`COLUMNS`] of each domain.
@@ -85,7 +86,8 @@ impl Mail {
     }
 
     fn append(&self, rng: &mut StdRng, now: Timestamp) -> Command {
-        // Mail that bounces has the null path, because there is no leader here to write a delivery report.
+        // Mail that bounces has the null return path, because there is no leader here to write a
+        // DSN.
         let return_path = if self.bounced {
             String::new()
         } else {
@@ -137,7 +139,7 @@ impl Mail {
         }))
     }
 
-    /// A deferral if there is a time to `retry`, and otherwise the end.
+    /// Builds a settle command: a deferral if `retry` is set, and otherwise the final result.
     fn settle(&self, rng: &mut StdRng, token: LeaseToken, retry: Option<Timestamp>) -> Command {
         let (verdict, code, enhanced, text) = match (retry, self.bounced) {
             (Some(_), _) => (
@@ -226,7 +228,7 @@ impl<'a> Shard<'a> {
         shard
     }
 
-    /// Returns the token of the entry's grants.
+    /// Applies a command and returns the token of any lease grants in it.
     fn apply(&mut self, time: Timestamp, command: Command) -> LeaseToken {
         self.index += 1;
         let mut events = Vec::new();

@@ -1,5 +1,6 @@
-//! Accounts: an application sends with a name and a password from a Secret, goes on while that is changed, and sends as nobody else.
-//! It is Python's smtplib, which is none of ours.
+//! Tests that an application can send with a password from a Secret, keeps sending while it is
+//! rotated, and cannot send as anyone else. The client is Python's smtplib, an independent
+//! implementation.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -17,7 +18,8 @@ use crate::relay::{Relay, SHORT_TIMEOUT};
 
 /// Namespace of the application.
 const SHOP: &str = "shop";
-/// Prints the code and text of the first refusal, or `250`. Without a recipient it only logs in.
+/// A client script that prints the code and text of the first rejection, or `250`. Without a
+/// recipient, it only logs in.
 const CLIENT: &str = r#"
 import smtplib, ssl, sys
 host, port, user, password, sender, author, recipient = sys.argv[1:]
@@ -49,8 +51,8 @@ trusting.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN
 print(certificate(trusting, False)["subjectAltName"][0][1])
 print(ssl.DER_cert_to_PEM_cert(der))
 "#;
-/// Prints `ready`, starts its clock when it reads a line, and prints the milliseconds until every edge has accepted the login. Each try
-/// has its own thread, because an edge delays its refusals.
+/// Prints `ready`, starts its clock when it reads a line, and prints the milliseconds until every
+/// edge has accepted the login. Each try has its own thread, because an edge delays its refusals.
 const STOPWATCH: &str = r#"
 import os, smtplib, ssl, sys, threading, time
 user, password, *edges = sys.argv[1:]
@@ -79,7 +81,7 @@ print(round(1000 * max(accepted.values())) if done else errors, flush=True)
 os._exit(0 if done else 1)
 "#;
 
-/// What an application is set up with.
+/// An application's SMTP settings.
 #[derive(Clone, Debug)]
 struct Application {
     server: SocketAddr,
@@ -88,7 +90,8 @@ struct Application {
 }
 
 impl Application {
-    /// Logs in and sends a message from these addresses, in the envelope and in From. Gives what the relay says.
+    /// Logs in and sends a message with these envelope and From addresses. Returns the relay's
+    /// reply.
     fn send(&self, sender: &str, author: &str, recipient: &str) -> Result<String> {
         let (host, port) = (self.server.ip().to_string(), self.server.port().to_string());
         let mut client = Command::new("/usr/bin/python3");
@@ -97,7 +100,7 @@ impl Application {
         Ok(answer.trim_end().to_owned())
     }
 
-    /// Whether it may log in.
+    /// Logs in without sending, and returns the relay's reply.
     fn log_in(&self) -> Result<String> {
         self.send("", "", "")
     }
@@ -112,12 +115,14 @@ fn write_secret(cluster: &Kubernetes, password: &str, previous: Option<&str>) ->
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "smtp", "namespace": SHOP}, "stringData": texts,
     });
-    // Not applied: a key that is left out would stay, because it came by another field.
+    // Replace instead of applying. An omitted key would otherwise remain, because it is stored in a
+    // different field.
     let written = cluster.kubectl_with_stdin(&["replace", "-f", "-"], &secret.to_string());
     written.or_else(|_| cluster.kubectl_with_stdin(&["create", "-f", "-"], &secret.to_string()))
 }
 
-/// An account of the application's namespace; `by`: the field that says how it logs in, and its value.
+/// Returns an account in the application's namespace. `by` is the name and value of its login
+/// field.
 fn account(name: &str, by: (&str, &str), sender: &str) -> String {
     let account = json!({
         "apiVersion": "postroad.dev/v1alpha1", "kind": "SubmissionAccount", "metadata": {"name": name, "namespace": SHOP},
@@ -126,7 +131,7 @@ fn account(name: &str, by: (&str, &str), sender: &str) -> String {
     account.to_string()
 }
 
-/// A domain that a namespace sends from.
+/// Returns an outbound RelayDomain for a namespace.
 fn domain(namespace: &str, name: &str) -> String {
     let domain = json!({
         "apiVersion": "postroad.dev/v1alpha1", "kind": "RelayDomain", "metadata": {"name": name, "namespace": namespace},
@@ -138,7 +143,7 @@ fn domain(namespace: &str, name: &str) -> String {
     domain.to_string()
 }
 
-/// Waits until every edge says this to an application that logs in with the password.
+/// Waits until every edge replies with `code` to a login with this password.
 fn wait_for_login_reply(relay: &Relay<'_>, password: &str, code: &str) -> Result<()> {
     let what = format!("every edge says {code}");
     relay.until(&what, SHORT_TIMEOUT, || {
@@ -168,7 +173,7 @@ fn account_survives_password_rotation_and_cannot_spoof() {
         cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}\n")?;
         let open = json!({"allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust"});
         relay.patch_spec("relaycluster", &json!({"access": open}))?;
-        // The chart's own listener, so that no node starts anew.
+        // Use the chart's own listener, so that no node restarts.
         let listener = json!({"name": "smtp", "protocol": "SMTP", "port": 25, "auth": "Optional"});
         relay.patch_spec("edgepool", &json!({"listeners": [listener]}))?;
         write_secret(cluster, "first", None)?;
@@ -201,7 +206,7 @@ fn account_survives_password_rotation_and_cannot_spoof() {
     })
 }
 
-/// The application sends without a pause while its password is followed by another. Gives how many messages it sent.
+/// Sends continuously while the password is rotated. Returns the number of messages sent.
 fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
     let (server, cluster) = (relay.edge()?, relay.cluster);
     let password = Mutex::new("first".to_owned());
@@ -216,7 +221,7 @@ fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
         );
         wait_for_login_reply(relay, "first", "250")?;
         *password.lock().expect("nobody panics with it") = "second".into();
-        // What is under way with the former one.
+        // Wait for sends that still use the old password.
         let count = || answers.lock().expect("nobody panics with it").len();
         let before = count();
         relay.until(
@@ -255,7 +260,8 @@ fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
     Ok(answers.len())
 }
 
-/// The domain of another namespace is refused in the envelope, in From, and in the status of an account that names it.
+/// Checks that another namespace's domain is rejected in the envelope, in From, and in the status
+/// of an account that lists it.
 fn assert_foreign_senders_rejected(relay: &Relay<'_>) -> Result<()> {
     let application = application(relay.edge()?, "second");
     let (own, other) = ("orders@shop.test", "boss@other.test");
@@ -272,7 +278,7 @@ fn assert_foreign_senders_rejected(relay: &Relay<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The token of a ServiceAccount is as good as a password, if it was made for the relay.
+/// Checks that a ServiceAccount token works as a password, but only with the relay's audience.
 fn pods_log_in_with_their_tokens(relay: &Relay<'_>) -> Result<()> {
     let token = |audience: &str| {
         let create = [
@@ -297,8 +303,9 @@ fn pods_log_in_with_their_tokens(relay: &Relay<'_>) -> Result<()> {
     Ok(())
 }
 
-/// A pod runs `postroad send` with the token that the kubelet projects into it. Each edge has a self-signed certificate of its own, so
-/// the pod connects to one edge, by the name in that certificate.
+/// A pod runs `postroad send` with the token that the kubelet projects into it. Each edge has a
+/// self-signed certificate of its own, so the pod connects to one edge, by the name in that
+/// certificate.
 fn a_pod_sends_with_its_projected_token(relay: &Relay<'_>) -> Result<()> {
     let cluster = relay.cluster;
     let edges = relay.pods("edgepool")?;
@@ -341,8 +348,9 @@ fn a_pod_sends_with_its_projected_token(relay: &Relay<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Prints the time from the creation of an account until every edge accepts its login. The clock starts when kubectl prints the API
-/// server's answer, and Python runs by then, so the start-up of neither counts.
+/// Prints the time from the creation of an account until every edge accepts its login. The clock
+/// starts when kubectl prints the API server's answer, and Python runs by then, so the start-up of
+/// neither counts.
 fn time_a_new_account(relay: &Relay<'_>) -> Result<()> {
     write_secret(relay.cluster, "third", None)?;
     let mut python = Command::new("/usr/bin/python3");

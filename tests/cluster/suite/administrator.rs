@@ -1,4 +1,4 @@
-//! An administrator of the relay, who asks its queue as the manual says.
+//! Runs admin commands against the relay's queue as the manual describes.
 
 use anyhow::{Context, Result, ensure};
 
@@ -8,9 +8,9 @@ use crate::relay::Relay;
 const PAGE: &str = "docs/kubernetes.md";
 const SECTION: &str = "\n## Questions to the queue\n";
 
-/// What a command of `postroad` answers, asked of the relay's queue.
+/// Runs a `postroad` command against the relay's queue and returns its output.
 pub fn run_command(relay: &Relay<'_>, command: &[&str]) -> Result<String> {
-    // A run that was interrupted may have left one.
+    // An interrupted run may have left the pod and Secret behind.
     clean_up(relay)?;
     let outcome = certificate(relay).and_then(|()| in_a_pod(relay, command));
     clean_up(relay)?;
@@ -25,7 +25,7 @@ fn clean_up(relay: &Relay<'_>) -> Result<()> {
 }
 
 fn certificate(relay: &Relay<'_>) -> Result<()> {
-    // The program lies beside the directory of the tests, since the image was built.
+    // Building the image left the binary next to the tests' directory.
     let test = std::env::current_exe()?;
     let programs = test.ancestors().nth(2).context("a test lies in `deps`")?;
     let files = tempfile::tempdir()?;

@@ -1,4 +1,5 @@
-//! The CA of the relay's nodes: rotated without a gap, provided by the user, and replaced when it is deleted.
+//! Tests the nodes' CA: rotation without downtime, a user-provided CA, and replacement after
+//! deletion.
 
 use std::fs;
 use std::path::Path;
@@ -14,9 +15,10 @@ use crate::smtp::Session;
 use crate::traffic::Traffic;
 use crate::{administrator, operator};
 
-/// Those that have the new CA and those that do not yet open no connections to one another; those that stand go on.
+/// The tolerated disruption. Nodes with and without the new CA cannot open connections to each
+/// other, but existing ones keep working.
 const MAX_DISRUPTION: Duration = Duration::from_secs(60);
-/// When the CA ends, in the cluster's status.
+/// JSONPath of the CA's expiry in the cluster's status.
 const CA_EXPIRY_PATH: &str = "{.status.caNotAfter}";
 const PAGE: &str = "docs/certificates.md";
 const CONDITION: &str = "{.status.conditions[?(@.type=='CertificateAuthorityReady')]}";
@@ -60,7 +62,8 @@ fn the_ca_is_rotated_twice_under_load_without_a_failed_append_or_a_dropped_sessi
             relay.kubectl(&["delete", "pod", &pods[0]])?;
             relay.wait_for_replicas(pool, pods.len())?;
         }
-        // The operator's own client has followed: a new domain reaches the edges.
+        // A new domain reaches the edges, which shows that the operator's own client uses the new
+        // CA.
         crate::traffic::declare(&relay, "rotated", 25)?;
         traffic.end(MAX_DISRUPTION)
     });
@@ -135,7 +138,7 @@ fn an_invalid_pool_does_not_hold_up_a_rotation() {
     });
 }
 
-/// Rotates the CA as the manual says, and waits for the end.
+/// Rotates the CA as the manual describes, and waits for completion.
 pub fn rotate(relay: &Relay<'_>) -> Result<()> {
     let start = Instant::now();
     let done = relay
@@ -150,7 +153,8 @@ pub fn rotate(relay: &Relay<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Checks that the edges' certificate is from a CA of this name, and that no rotation is under way.
+/// Checks that the edges' certificate is issued by the CA `name`, and that no rotation is in
+/// progress.
 pub fn check_issuer(relay: &Relay<'_>, name: &str) -> Result<()> {
     let leaf = tempfile::NamedTempFile::new()?;
     fs::write(&leaf, certificate_in(relay, "postroad-edge-node-tls")?)?;
@@ -178,19 +182,19 @@ pub fn run_in(relay: &Relay<'_>, dir: &Path, lines: &str) -> Result<String> {
         .shell(&format!("cd '{}'\n{lines}", dir.display()))
 }
 
-/// One field of all nodes' pods, separated by spaces.
+/// Returns one field of all node pods, separated by spaces.
 fn of_pods(relay: &Relay<'_>, field: &str) -> Result<String> {
     let path = format!("jsonpath={{.items[*].{field}}}");
     relay.kubectl(&["get", "pods", "-l", "postroad.dev/pool", "-o", &path])
 }
 
-/// A file of each of these pods, as the kubelet shows it to the node.
+/// Reads a file from the PKI volume of each of these pods.
 fn mounted(relay: &Relay<'_>, uids: &str, file: &str) -> Result<Vec<String>> {
     let read = |uid: &str| {
         let path = relay.cluster.dir.join(format!(
             "kubelet/pods/{uid}/volumes/kubernetes.io~projected/pki/{file}"
         ));
-        // A read can meet the kubelet while it swaps the directory.
+        // A read can race with the kubelet swapping the directory.
         relay.until("the file is mounted", SHORT_TIMEOUT, || {
             Ok(fs::read_to_string(&path)?)
         })
@@ -198,7 +202,8 @@ fn mounted(relay: &Relay<'_>, uids: &str, file: &str) -> Result<Vec<String>> {
     uids.split_whitespace().map(read).collect()
 }
 
-/// Open connections would hide a gap from the load, so this checks that any two pods could open a new one.
+/// Open connections would hide a gap from the load, so this checks that any two pods could open a
+/// new one.
 fn all_trust_each_other(relay: &Relay<'_>, uids: &str) -> Result<()> {
     let leaves = mounted(relay, uids, "tls.crt")?;
     ensure!(!leaves.is_empty(), "no pod was found");
@@ -249,14 +254,14 @@ fn deleted_ca_is_replaced_on_every_node_under_load() {
         let members = "{.status.members[*].certificateNotAfter}";
         let members = relay.field("queuepool/postroad", members)?;
         ensure!(members.split(' ').count() == 3, "{members}");
-        // A node that comes now speaks to those that were there.
+        // A new node can connect to the existing ones.
         relay.scale("edgepool", 3)?;
         relay.wait_for_replicas("edgepool", 3)?;
         traffic.end(MAX_DISRUPTION)
     });
 }
 
-/// When the CA that a node trusts ends, by its own metrics.
+/// Returns the expiry of the CA that a node trusts, from the node's metrics.
 fn trusted_until(relay: &Relay<'_>, pod: &str) -> Result<i64> {
     let address = relay.field(&format!("pod/{pod}"), "{.status.podIP}")?;
     let url = format!("http://{address}:9090/metrics");

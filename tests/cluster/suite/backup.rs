@@ -14,10 +14,11 @@ use crate::terminal::Terminal;
 use crate::{operator, smtp};
 
 const PAGE: &str = "docs/backup.md";
-/// The other tests' relay stays as it is.
+/// A separate namespace, so that the other tests' relay is unaffected.
 const NAMESPACE: &str = "backup";
 
-/// Two empty volumes, and a relay of one node a pool. With `Delete`, key Secrets have owners that a restore must drop.
+/// Creates two empty volumes and a relay with one node per pool. With `Delete`, key Secrets have
+/// owners that a restore must drop.
 const INSTALL: &str = r#"
 for _ in 1 2; do
     volume=$(mktemp -d "$volumes/backup.XXXXXX")
@@ -93,7 +94,8 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
         ensure!(active()? == before, "the selectors changed");
         ensure!(field("secret/own", "{.data.password}")? == "a2VwdA==");
         terminal.run("kubectl -n backup wait --for=condition=Programmed --timeout=2m relaydomains,dkimkeys --all")?;
-        // Through the Service this machine would come with the node's address, which may not relay.
+        // Connect to the pod directly. Through the Service, the client would have the node's
+        // address, which may not relay.
         let edges = "--selector=app.kubernetes.io/component=edge";
         let path = "--output=jsonpath={.items[0].status.podIP}";
         let address = cluster.kubectl(&["-n", NAMESPACE, "get", "pods", edges, path])?;

@@ -1,4 +1,5 @@
-//! Certificates of an edge pool for its clients: self-signed, and from the real cert-manager, which runs outside the cluster.
+//! Tests an edge pool's SMTP certificates: self-signed, and from a real cert-manager that runs
+//! outside the cluster.
 
 use std::fs;
 use std::path::Path;
@@ -53,7 +54,7 @@ fn a_new_pool_offers_a_self_signed_certificate_until_it_is_switched_off() {
 
         cluster.shell(&shell_block(PAGE, section, 1)?)?;
         relay.wait_for_replicas("edgepool", 2)?;
-        // Without the field this is a pool as an older operator leaves it.
+        // Without the field, the pool looks like one created by an older operator.
         relay.patch_spec("edgepool", &json!({"selfSignedCertificate": null}))?;
         relay.wait_for_replicas("edgepool", 2)?;
         let answer = Session::open(relay.edge()?)?.command("STARTTLS")?;
@@ -62,7 +63,8 @@ fn a_new_pool_offers_a_self_signed_certificate_until_it_is_switched_off() {
         relay.patch_spec("edgepool", &json!({"selfSignedCertificate": true}))?;
         wait_for_valid_certificate(&relay, &trusted, SERVICE)?;
 
-        // A foreign Secret under that name stops the pool's changes, but not the renewal of its node certificate.
+        // A foreign Secret under that name stops the pool's changes, but not the renewal of its
+        // node certificate.
         let (own, node) = (
             "secret/postroad-edge-self-signed-tls",
             "secret/postroad-edge-node-tls",
@@ -124,7 +126,7 @@ fn late_cert_manager_issues_smtp_certificate_and_ca() {
         relay.until("the intermediate signs", STARTUP_TIMEOUT, || {
             check_issuer(&relay, "Nodes")
         })?;
-        // cert-manager issues both again: another CA in the same Secret, and another certificate for clients.
+        // cert-manager reissues both: a new CA in the same Secret, and a new SMTP certificate.
         relay.kubectl(&["delete", "secret", ISSUED])?;
         let renamed = json!({"spec": {"commonName": "Renewed"}}).to_string();
         relay.kubectl(&["patch", "certificate/nodes", "--type=merge", "-p", &renamed])?;
@@ -134,7 +136,7 @@ fn late_cert_manager_issues_smtp_certificate_and_ca() {
         wait_for_valid_certificate(&relay, &trusted, "mail.example.com")?;
         ensure!(relay.pods("edgepool")? == pods, "a renewal replaced pods");
 
-        // This takes both fields away again.
+        // This resets both fields.
         let relay = Relay::ready(cluster)?;
         let left = relay.kubectl(&["get", "certificates", "-o", "name"])?;
         ensure!(!left.contains(ISSUED), "{left}");

@@ -1,4 +1,5 @@
-//! Both charts, by Helm 3 and by Helm 4: clean, taken by the real API server, and with a number of nodes only where a value gives one.
+//! Tests both charts with Helm 3 and Helm 4. They must pass linting, be accepted by the real API
+//! server, and set replicas only where a value does.
 
 use std::fs;
 use std::time::Duration;
@@ -14,16 +15,17 @@ use crate::uninstall;
 const HELMS: [&str; 2] = ["helm3", "helm4"];
 const CHARTS: [&str; 2] = ["postroad", "postroad-cluster"];
 const ALERT_TESTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/cluster/alerts.yaml");
-/// The oldest Kubernetes that the charts take.
+/// The oldest Kubernetes version that the charts support.
 pub const OLDEST: [&str; 2] = ["--kube-version", "1.33.0"];
-/// Kinds of the Prometheus operator, which is not on the test's cluster.
+/// The Prometheus operator's kinds, which the test cluster does not have.
 pub const MONITORING: [&str; 4] = [
     "--api-versions",
     "monitoring.coreos.com/v1/PodMonitor",
     "--api-versions",
     "monitoring.coreos.com/v1/PrometheusRule",
 ];
-/// Values that the charts do not take, and what they say of each: the command itself, which any failure shows, has other words.
+/// Invalid values and their expected errors. The expected text must not occur in the command line,
+/// which every failure prints.
 const INVALID_VALUES: [(&str, &str); 3] = [
     ("edge.spec.replicas=many", "at '/edge/spec/replicas'"),
     (
@@ -36,7 +38,7 @@ const INVALID_VALUES: [(&str, &str); 3] = [
     ),
 ];
 
-/// A chart, values, and what they must lead to.
+/// A chart, its values and the expected output.
 const RENDER_CASES: [(&str, &str, &str); 14] = [
     (
         CHARTS[0],
@@ -114,7 +116,7 @@ fn charts_are_clean_and_write_what_their_values_say() {
                 let mut lint = cluster.tool(helm, &["lint", "--strict"]);
                 run(lint.arg(chart(name)))?;
                 let rendered = render(&cluster, helm, name, &MONITORING)?;
-                // The operators' own Deployment is the only thing whose number the charts know.
+                // The operator's Deployment is the only object with a default replica count.
                 let numbers = rendered
                     .lines()
                     .filter(|line| line.starts_with("  replicas:"))
@@ -153,7 +155,7 @@ fn charts_are_clean_and_write_what_their_values_say() {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn the_api_server_takes_every_document_of_the_charts_and_promtool_the_rules() {
     crate::with_diagnostics("mail", |cluster| {
-        // Its kinds must be there.
+        // The CRDs must be installed.
         Relay::ready(cluster)?;
         let domains = [
             "--namespace",
@@ -217,16 +219,17 @@ fn helm_upgrade_keeps_replicas_and_helm_test_passes() {
     });
 }
 
-/// The operator for one namespace, beside the one for all. Helm 3 brings it and takes it away; everywhere else it is Helm 4.
+/// The name of a single-namespace operator that runs alongside the cluster-wide one. It is
+/// installed and removed with Helm 3, whereas other tests use Helm 4.
 const ALONE: &str = "alone";
-/// A little more than DURATION and RENEW_DEADLINE of `operator/src/lease.rs` together.
+/// Slightly more than the lease duration plus the renew deadline in `operator/src/lease.rs`.
 const LEASE_RUNS_OUT: Duration = Duration::from_secs(26);
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn namespaced_operator_works_with_namespaced_rights() {
     crate::in_namespace(ALONE, |cluster| {
-        // Its image and its kinds are there.
+        // Ensure that the image and the CRDs are installed.
         Relay::ready(cluster)?;
         let by = |arguments: &[&str]| {
             let all = [arguments, &["--namespace", ALONE]].concat();
@@ -250,7 +253,7 @@ fn namespaced_operator_works_with_namespaced_rights() {
         let may = |what: &[&str]| -> Result<String> {
             let account = format!("--as=system:serviceaccount:{ALONE}:{ALONE}-operator");
             let all = [["auth", "can-i"].as_slice(), what, &[&account]].concat();
-            // It ends with 1 when the answer is no.
+            // kubectl exits with 1 when the answer is no.
             let output = cluster.tool("kubectl", &all).output()?;
             Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
         };
@@ -276,8 +279,8 @@ fn namespaced_operator_works_with_namespaced_rights() {
     });
 }
 
-/// Whoever leads there goes on with it, for longer than a Lease lasts that nobody renews and a leader that cannot renew it; and
-/// none of its operators had to start again.
+/// Checks that the leader keeps its Lease for longer than the lease duration plus the renew
+/// deadline, and that no operator has restarted.
 fn assert_keeps_leadership(cluster: &Kubernetes) -> Result<()> {
     let lease = format!("lease/postroad-leader-{ALONE}");
     let read = |path: &str| cluster.field(ALONE, &lease, path);
@@ -300,7 +303,8 @@ fn assert_keeps_leadership(cluster: &Kubernetes) -> Result<()> {
     Ok(())
 }
 
-/// A relay of its own, as far as mail is accepted for a domain that has keys; nobody else looks after it.
+/// Deploys a relay until its domain is in effect and has keys, while the cluster-wide operator is
+/// stopped.
 fn deploy_relay(cluster: &Kubernetes) -> Result<()> {
     let of_all = [
         "--namespace",
@@ -332,12 +336,12 @@ fn deploy_relay(cluster: &Kubernetes) -> Result<()> {
             },
         )
     })();
-    // The chart's number.
+    // Restore the chart's default replica count.
     scale("--replicas=2")?;
     made
 }
 
-/// promtool takes all of a chart's alerts, and each has a test.
+/// Checks that promtool accepts all of a chart's alerts, and that each has a test.
 fn rules(cluster: &Kubernetes, name: &str) -> Result<()> {
     let rules = chart(name).join("rules.yaml");
     let check = ["check", "rules", "--lint=all", "--lint-fatal"];

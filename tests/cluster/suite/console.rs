@@ -71,7 +71,7 @@ impl Console {
         self.request(&format!("GET {path}"), "", status)
     }
 
-    /// The whole response, which must have this status.
+    /// Sends a request and returns the whole response. Fails unless the response has `status`.
     fn request(&self, start: &str, form: &str, status: u16) -> Result<String> {
         let (address, cookie, length) = (&self.address, &self.cookie, form.len());
         let request = format!(
@@ -89,7 +89,8 @@ impl Console {
         Ok(response)
     }
 
-    /// The name of the recipient's item in this state, from the form that would hold it.
+    /// Returns the name of the recipient's queue item in `state`, read from the hold confirmation
+    /// form.
     fn item(&self, recipient: &str, state: &str) -> Result<String> {
         let path = format!("/queue/confirm?action=hold&recipient={recipient}&state={state}");
         let page = self.get(&path, 200)?;
@@ -133,7 +134,7 @@ fn the_console_shows_and_changes_only_what_the_role_allows() {
     });
 }
 
-/// The tenant `shop`, with a domain and a ServiceAccount that may look at its mail.
+/// Creates the tenant `shop`, with a domain and a ServiceAccount that may view its mail.
 fn declare_shop(station: &Workstation<'_>, port: u16) -> Result<()> {
     let relay = station.relay;
     let access = json!({"allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust"});

@@ -1,5 +1,5 @@
-//! DKIM as others meet it: whoever answers for a domain publishes its records with a knot in the world, and who receives its mail
-//! verifies it with dkimpy, which is none of ours.
+//! DKIM test helpers. A Knot server outside the cluster publishes the domain's records, and dkimpy,
+//! an independent implementation, verifies the signatures.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -22,15 +22,18 @@ mod knot;
 
 pub use knot::Knot;
 
-/// The world's address, at which CoreDNS asks for `signed.test` and `example.com` (`tests/cluster/up`).
+/// Address of the external name server to which CoreDNS forwards `signed.test` and `example.com`
+/// (see `tests/cluster/up`).
 const SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 30, 0, 9));
-/// The tenth of a second stands for a minute: an hour for which a record must be seen, or may be gone, is six seconds.
+/// Annotation that speeds up the operator's clock 600 times: a one-hour hold or grace period takes
+/// six seconds.
 pub const CLOCK_ANNOTATION: (&str, &str) = ("postroad.dev/test-clock-divisor", "600");
-/// CoreDNS asks the world for this domain and those below it.
+/// CoreDNS forwards this domain and its subdomains to the external name server.
 pub const ZONE: &str = "signed.test";
-/// From which this machine brings its mail.
+/// The network from which the test host submits mail.
 pub const NETWORK: &str = "172.30.255.0/30";
-/// A step in the life of a key: a hold or a grace of six seconds, and looks before and after it.
+/// Timeout for one key lifecycle step: a six-second hold or grace period, plus the DNS checks
+/// before and after it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// Prints selector, domain and verdict of each signature; the name server is its argument.
 const VERIFIER: &str = r#"
@@ -48,18 +51,19 @@ for index in range(count):
 
 /// A domain whose mail is signed.
 pub struct Domain<'a> {
-    /// What relays it.
+    /// The relay under test.
     pub relay: &'a Relay<'a>,
-    /// Where its mail is taken.
+    /// The external mail server that receives the domain's messages.
     pub world: &'a ExternalMailServer,
     /// Name of its RelayDomain.
     pub object: &'a str,
-    /// Its name.
+    /// The DNS name.
     pub name: &'a str,
 }
 
-/// Runs a test of the life of a domain's keys on the operator's fast clock. Its zone is served, without any key yet; it is the test's
-/// own, because mail that waits keeps the keys of a domain that is gone.
+/// Runs a key lifecycle test with the operator's accelerated clock. The zone is served without keys
+/// at first. Each test uses its own zone, because queued mail keeps the keys of a deleted domain
+/// alive.
 pub fn with_fast_clock(object: &str, test: impl FnOnce(&Domain<'_>, &mut Knot) -> Result<()>) {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
@@ -78,14 +82,15 @@ pub fn with_fast_clock(object: &str, test: impl FnOnce(&Domain<'_>, &mut Knot) -
 }
 
 impl Domain<'_> {
-    /// Keys of an earlier run outlived their domain, and would be taken over.
+    /// Deletes key Secrets left by an earlier run, which the operator would otherwise adopt.
     pub fn delete_old_keys(&self) -> Result<()> {
         let label = format!("postroad.dev/relay-domain={}", self.object);
         let delete = ["delete", "secrets", "-l", &label];
         self.relay.kubectl(&delete).map(drop)
     }
 
-    /// Declares it with this `outbound.dkim` on the fast clock. Mail from it is taken of this machine, and every edge knows it.
+    /// Applies the RelayDomain with this `outbound.dkim` and the accelerated clock. Waits until
+    /// every edge accepts its mail from the test host.
     pub fn declare(&self, dkim: &Value) -> Result<()> {
         let relay = self.relay;
         relay.patch_spec("relaycluster", &json!({"access": {"networks": [NETWORK]}}))?;
@@ -98,19 +103,20 @@ impl Domain<'_> {
         wait_until_accepted_from(relay, &format!("alice@{}", self.name), "anna@world.test")
     }
 
-    /// A name server with the domain's zone, without any key yet.
+    /// Starts a name server for the domain's zone, without DKIM records.
     pub fn serve(&self) -> Knot {
         let zone = self.zone(&[]);
         let zones = [(self.name, zone.as_str())];
         knot::Knot::start_by(SERVER, 53, &zones, |program| self.world.command(program))
     }
 
-    /// From now on the zone has these records of keys.
+    /// Replaces the zone's TXT records with `records`.
     pub fn publish(&self, server: &mut Knot, records: &[(String, String)]) {
         server.zone(self.name, &self.zone(records));
     }
 
-    /// The zone with these records. A string in it has at most 255 octets.
+    /// Returns the zone file with these records. TXT values are split into strings of at most 255
+    /// bytes.
     fn zone(&self, records: &[(String, String)]) -> String {
         let mut text = format!("@ 60 NS ns1\nns1 A {SERVER}\nmx 5 A {SERVER}\n");
         for (name, value) in records {
@@ -127,12 +133,13 @@ impl Domain<'_> {
         format!("relaydomain/{}", self.object)
     }
 
-    /// Names and values of the keys' records that people are told to publish, as soon as there are so many.
+    /// Waits until the status lists `count` DKIM records to publish, and returns their names and
+    /// values.
     pub fn records(&self, count: usize) -> Result<Vec<(String, String)>> {
         self.records_in(MAIL, count)
     }
 
-    /// The same for a RelayDomain in another namespace.
+    /// Like `records`, for a RelayDomain in `namespace`.
     pub fn records_in(&self, namespace: &str, count: usize) -> Result<Vec<(String, String)>> {
         self.relay.until("keys are made", SHORT_TIMEOUT, || {
             let reference = self.reference();
@@ -152,7 +159,7 @@ impl Domain<'_> {
         })
     }
 
-    /// Selectors that sign, as soon as they are so.
+    /// Waits until the active selectors satisfy the predicate, and returns them.
     pub fn wait_for_selectors(
         &self,
         what: &str,
@@ -167,13 +174,14 @@ impl Domain<'_> {
         })
     }
 
-    /// Sends a message of the domain to a user in the world; gives the selectors of its signatures, all of which are good.
+    /// Sends a message to an external user, verifies all its signatures and returns their
+    /// selectors.
     pub fn send_and_verify(&self, user: &str) -> Result<BTreeSet<String>> {
         self.send(user)?;
         self.verify_last_message(user, 1)
     }
 
-    /// Sends a message of the domain to a user in the world.
+    /// Sends a message from the domain to an external user.
     pub fn send(&self, user: &str) -> Result<()> {
         let pods = self.relay.pods("edgepool")?;
         let edge = self.relay.edge_at(pods.first().context("no edge")?)?;
@@ -184,7 +192,8 @@ impl Domain<'_> {
         Ok(())
     }
 
-    /// The selectors of the last message's signatures, all of which are good; `messages` of them have come to this user in the world.
+    /// Waits until the external user has `messages` messages. Verifies all signatures of the last
+    /// one and returns their selectors.
     pub fn verify_last_message(&self, user: &str, messages: usize) -> Result<BTreeSet<String>> {
         let message = self.world.mailbox(user, messages, SHORT_TIMEOUT)?;
         let message = message.last().context("no message")?;

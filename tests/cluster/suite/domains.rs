@@ -1,4 +1,5 @@
-//! RelayDomains: how soon one is in effect, and how long many with keys take and what the operator is then.
+//! Measures how soon one RelayDomain takes effect, and the time and operator memory needed for many
+//! domains with DKIM keys.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
@@ -15,15 +16,15 @@ use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::smtp;
 use crate::traffic::wait_until_accepted;
 
-/// The operator's limit in the chart, KiB; what it takes for a thousand domains is far below.
+/// The operator's memory limit in the chart, in KiB. A thousand domains need far less.
 const RSS_KIB_MAX: u64 = 256 << 10;
-/// Domains that come one by one.
+/// Number of domains that are created one at a time.
 const SEQUENTIAL_DOMAINS: usize = 5;
-/// From the event that tells of a new domain until every ready node has it, as the median of them.
+/// Limit on the median time from a new domain's watch event until every ready node has the domain.
 const MAX_MEDIAN_LATENCY: Duration = Duration::from_secs(1);
-/// Of a domain whose mail is signed.
+/// Spec fragment for a domain whose mail is signed.
 const SIGNED: &str = ", outbound: {networks: [10.0.0.0/8]}";
-/// A domain's condition.
+/// JSONPath of the status of a domain's `Programmed` condition.
 const PROGRAMMED: &str = "{.status.conditions[?(@.type=='Programmed')].status}";
 
 #[test]
@@ -34,7 +35,7 @@ fn many_domains_reach_every_edge_and_are_rejected_after_deletion() {
     });
 }
 
-/// Declares many domains, prints what that cost, and deletes them.
+/// Creates many domains, prints the cost, and deletes them.
 pub fn create_and_delete_domains(relay: &Relay<'_>) -> Result<()> {
     let cluster = relay.cluster;
     let open = json!({
@@ -58,7 +59,7 @@ pub fn create_and_delete_domains(relay: &Relay<'_>) -> Result<()> {
     Ok(())
 }
 
-/// `more` stands in its spec.
+/// Returns a RelayDomain manifest with `more` appended to its spec.
 fn domain(name: &str, more: &str) -> String {
     format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: many}}\nspec: \
@@ -66,7 +67,8 @@ fn domain(name: &str, more: &str) -> String {
     )
 }
 
-/// From the watch's event to Programmed, which says that every ready node has it.
+/// Measures the time from the watch event to `Programmed`, which means that every ready node has
+/// the domain.
 fn create_sequentially(relay: &Relay<'_>) -> Result<()> {
     let watch = Watch::start(relay.cluster)?;
     let mut all = Vec::new();
@@ -132,7 +134,7 @@ fn create_in_bulk(relay: &Relay<'_>, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// Requests that the API server answered so far.
+/// Returns the number of requests that the API server has served.
 fn requests(cluster: &Kubernetes) -> Result<f64> {
     let metrics = cluster.kubectl(&["get", "--raw", "/metrics"])?;
     let lines = metrics.lines();
@@ -141,7 +143,7 @@ fn requests(cluster: &Kubernetes) -> Result<f64> {
     Ok(counts.sum())
 }
 
-/// `kubectl get --watch` of the domains: each event as it comes.
+/// Streams the events of `kubectl get --watch` for the domains.
 struct Watch {
     kubectl: Child,
     events: Receiver<(Instant, String)>,
@@ -156,14 +158,14 @@ impl Watch {
         let (sender, events) = channel();
         std::thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
-                // Nobody listens any more: the test is over.
+                // The receiver is dropped when the test ends.
                 let _ = sender.send((Instant::now(), line.trim_end().to_owned()));
             }
         });
         Ok(Watch { kubectl, events })
     }
 
-    /// When the next event came of which this is so.
+    /// Waits for the next matching event and returns its arrival time.
     fn wait(&self, predicate: impl Fn(&str) -> bool) -> Result<Instant> {
         let end = Instant::now() + SHORT_TIMEOUT;
         loop {
@@ -179,7 +181,7 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.kubectl.kill();
         let _ = self.kubectl.wait();
     }

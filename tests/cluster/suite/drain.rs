@@ -1,5 +1,5 @@
-//! A relay whose volumes go with it is uninstalled while mail waits: the volumes stay while the next hop is away, and go when everything
-//! is delivered.
+//! Uninstalls a relay with `whenDeleted: Delete` while mail is queued. The volumes must remain
+//! while the next hop is down, and be deleted once all mail is delivered.
 
 use std::fs;
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use crate::administrator;
 use crate::relay::{MAIL, Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::traffic::Traffic;
 
-/// Messages that wait.
+/// Number of queued messages.
 const MESSAGES: u64 = 1_000;
-/// The next hop stays away for so long after the relay was uninstalled: a retry and more.
+/// How long the next hop keeps deferring after the uninstall. Longer than one retry interval.
 const OUTAGE_DURATION: Duration = Duration::from_secs(45);
-/// Nothing is done to the relay while it accepts mail.
+/// Longest allowed gap between 250 replies. The relay is not disturbed while it accepts mail.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(10);
 
 #[test]
@@ -37,7 +37,7 @@ fn uninstall_with_foreground_cascade_delivers_queued_mail() {
 fn check_drain(name: &str, cascade: &str) {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
-        // Mail of earlier tests to hosts that are gone would keep the volumes for days.
+        // Mail from earlier tests to hosts that no longer exist would keep the volumes for days.
         administrator::run_command(&relay, &["queue", "drop", "--all", "--yes"])?;
         relay.patch_spec(
             "relaycluster",
@@ -65,7 +65,7 @@ fn check_drain(name: &str, cascade: &str) {
         traffic.stop();
 
         if cascade == "foreground" {
-            // Its route stays for the mail that waits.
+            // The domain's route must remain for the queued mail.
             relay.kubectl(&["delete", "relaydomain", name])?;
         }
         let start = Instant::now();
@@ -120,7 +120,7 @@ fn check_drain(name: &str, cascade: &str) {
     });
 }
 
-/// Volumes that nobody will claim again make room for new ones.
+/// Deletes released volumes to make room for new ones.
 fn clear_volumes(relay: &Relay<'_>) -> Result<()> {
     let all = "jsonpath={range .items[?(@.status.phase=='Released')]}{.metadata.name} {.spec.hostPath.path}{\"\\n\"}{end}";
     let released = relay.cluster.kubectl(&["get", "pv", "-o", all])?;

@@ -1,4 +1,4 @@
-//! Queue pods that the kubelet ended for good: it never starts them again, and neither does anybody else but the operator.
+//! Queue pods that the kubelet terminated permanently. Only the operator can recreate them.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -8,7 +8,8 @@ use anyhow::{Result, ensure};
 use crate::relay::{Relay, STARTUP_TIMEOUT};
 use crate::traffic::Traffic;
 
-/// The kubelet ends a pod whose deadline passed within seconds; then new pods start and elect.
+/// Longest allowed gap between 250 replies. The kubelet terminates a pod within seconds of its
+/// deadline; new pods then start and elect leaders.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(60);
 
 fn uids(relay: &Relay<'_>) -> Result<BTreeSet<String>> {

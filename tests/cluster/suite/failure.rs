@@ -1,4 +1,4 @@
-//! What a failed test prints about the cluster.
+//! Cluster diagnostics printed when a test fails.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -12,13 +12,14 @@ thread_local! {
     static SAVED_STATE: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Keeps the present state for [`report`]. For a `Drop` that removes pods and cannot know whether the test failed.
+/// Saves the current cluster state for [`report`]. Call it from a `Drop` that removes pods and
+/// cannot know whether the test failed.
 pub fn save_state(cluster: &Kubernetes) {
     let state = describe(cluster, OPERATOR);
     SAVED_STATE.set(Some(state));
 }
 
-/// The state of the nodes, of this namespace, of the operator's and of each that has a relay.
+/// Describes the nodes, `namespace`, the operator's namespace and every namespace with a relay.
 pub fn report(cluster: &Kubernetes, namespace: &str) -> String {
     let present = describe(cluster, namespace);
     match SAVED_STATE.take() {

@@ -1,4 +1,5 @@
-//! The image as the manual builds, pushes, signs, installs and runs it, with a real registry on loopback.
+//! Builds, pushes, signs, installs and runs the image with the manual's commands, using a real
+//! registry on loopback.
 
 use std::fs;
 use std::net::TcpStream;
@@ -15,8 +16,9 @@ use crate::terminal::Terminal;
 
 const PAGE: &str = "docs/image.md";
 
-/// The registry has the digest of the build, and its image has the attested SBOM. SPDX's own validator accepts that SBOM,
-/// and it names the programs by checksum and every crate whose source paths are in them.
+/// The registry has the digest of the build, and its image has the attested SBOM. SPDX's own
+/// validator accepts that SBOM, and it names the programs by checksum and every crate whose source
+/// paths are in them.
 const CHECK_SBOM: &str = r#"
 [ "$(tar -xOf postroad.tar index.json | jq -r '.manifests[0].digest')" = "$digest" ]
 skopeo copy "docker://$repository@$digest" dir:pulled
@@ -31,7 +33,8 @@ LC_ALL=C grep -aohE 'registry/src/[[:alnum:]._-]+/[[:alnum:]._+-]+/src/' bin/* |
 [ -z "$(comm -13 listed linked)" ]
 "#;
 
-/// The API server validates every manifest and example, and the bundle grants the rights that Helm installed.
+/// The API server validates every manifest and example, and the bundle grants the rights that Helm
+/// installed.
 const CHECK_BUNDLE: &str = r#"
 kubectl apply --server-side -f "$tools/clusterserviceversions.yaml"
 trap 'kubectl delete -f "$tools/clusterserviceversions.yaml"' EXIT
@@ -48,7 +51,8 @@ kubectl get clusterrole postroad-operator system:auth-delegator -o json \
 skopeo inspect "docker://$repository-bundle:0.2.0" | jq -e '.Labels["operators.operatorframework.io.bundle.package.v1"] == "postroad"'
 "#;
 
-/// A machine for Podman alone: no network but loopback, and its own /etc, /run and /var/lib.
+/// Sets up a sandbox for Podman, with loopback networking only and private `/etc`, `/run` and
+/// `/var/lib`.
 const MACHINE: &str = r#"
 ip link set lo up
 cp -a /etc etc
@@ -114,7 +118,7 @@ impl<'a> PushedImage<'a> {
         })
     }
 
-    /// Runs lines with the variables that the page has set by now.
+    /// Runs shell lines with the variables that the manual page has set at this point.
     fn run(&self, lines: &str) -> Result<String> {
         let (repository, digest) = (&self.repository, &self.digest);
         self.terminal

@@ -1,4 +1,4 @@
-//! Mail over IPv6: beside IPv4, and in a cluster that has nothing else.
+//! Mail over IPv6, in dual-stack and IPv6-only clusters.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -12,7 +12,7 @@ use crate::relay::{MAIL, OPERATOR, Relay, SERVICE_PORT, SHORT_TIMEOUT};
 use crate::smtp;
 use crate::traffic::Traffic;
 
-/// The longest time without a 250: an election or two.
+/// Longest allowed gap between 250 replies: one or two leader elections.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 
 fn addresses(words: &str) -> Result<Vec<IpAddr>> {

@@ -1,4 +1,4 @@
-//! Further Kubernetes nodes for the time of one test, by `tests/cluster/machine`.
+//! Adds Kubernetes nodes for the duration of one test, using `tests/cluster/machine`.
 
 use anyhow::Result;
 use harness::child::run;
@@ -14,7 +14,8 @@ pub struct Machines {
 }
 
 impl Machines {
-    /// Starts one or two further nodes and waits until they take pods. Panics when one does not start.
+    /// Starts one or two more nodes and waits until they are schedulable. Panics if one does not
+    /// start.
     pub fn add(count: usize) -> Machines {
         let mut machines = Machines {
             cluster: Kubernetes::find().unwrap(),
@@ -27,7 +28,7 @@ impl Machines {
         machines
     }
 
-    /// Names of all nodes, beginning with the one that was there before.
+    /// Returns the names of all nodes, the original node first.
     pub fn names(&self) -> Vec<String> {
         let mut names = vec![FIRST.to_owned()];
         names.extend_from_slice(&self.added);

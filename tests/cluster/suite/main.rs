@@ -119,7 +119,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use anyhow::Result;
 use harness::kubernetes::Kubernetes;
 
-/// Runs a test; a failure says what was there in the namespace, and what the operator logged.
+/// Runs a test. On failure, prints the namespace's objects and the operator's logs.
 fn with_diagnostics(namespace: &str, test: impl FnOnce(&Kubernetes) -> Result<()>) {
     let cluster = Kubernetes::find().unwrap_or_else(|error| panic!("{error:#}"));
     let error = match catch_unwind(AssertUnwindSafe(|| test(&cluster))) {
@@ -127,15 +127,15 @@ fn with_diagnostics(namespace: &str, test: impl FnOnce(&Kubernetes) -> Result<()
         Ok(Err(error)) => format!("{error:#}"),
         Err(_) => "the test panicked; its message is above".to_owned(),
     };
-    // What failed comes first: logs are cut at their end.
+    // Print the error first, because logs are truncated at the end.
     panic!("{error}\n{}", failure::report(&cluster, namespace));
 }
 
-/// Runs a test in a namespace of its own, which is taken away when the test has passed.
+/// Runs a test in its own namespace, which is deleted if the test passes.
 fn in_namespace(name: &str, test: impl FnOnce(&Kubernetes) -> Result<()>) {
     with_diagnostics(name, |cluster| {
         let outcome = test(cluster);
-        // After a failure its pods are needed for the report.
+        // After a failure, keep the pods for the diagnostics.
         if outcome.is_ok() {
             cluster.kubectl(&[
                 "delete",

@@ -1,4 +1,4 @@
-//! Placement on several machines, drains and maintenance windows, by the commands of the manual.
+//! Tests pod placement, drains and maintenance windows with the manual's commands.
 
 use std::net::TcpStream;
 use std::time::{Duration, SystemTime};
@@ -13,7 +13,7 @@ use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::traffic::Traffic;
 
 const PAGE: &str = "docs/maintenance.md";
-/// A leader that goes is followed by another within an election or two.
+/// Longest allowed gap between 250 replies: one or two leader elections.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 /// Longer than the default `acceptSeconds`, and well within the manual's.
 const PAST_DEFAULT: Duration = Duration::from_secs(7);
@@ -45,7 +45,7 @@ fn copies_spread_over_machines_and_one_is_drained_under_load() {
         let machines = Machines::add(2);
         let names = machines.names();
         let traffic = Traffic::start(&relay, "machines")?;
-        // The condition's advice.
+        // Follow the advice in the condition's message.
         for pod in &relay.pods("queuepool")?[1..] {
             relay.kubectl(&["delete", "pod", pod])?;
             relay.wait_for_replicas("queuepool", 3)?;

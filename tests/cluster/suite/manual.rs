@@ -1,4 +1,4 @@
-//! The commands of the manual's pages on Kubernetes that no other test runs, as they stand there.
+//! Runs, verbatim, the manual's Kubernetes commands that no other test covers.
 
 use anyhow::{Context, ensure};
 use harness::kubernetes::checkout;
@@ -7,7 +7,8 @@ use crate::readme::{section, shell_block};
 use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::terminal::Terminal;
 
-/// Page, section and block. `docs/kubernetes.md` has its questions in `administrator.rs`; what takes the relay away is in `uninstall.rs`.
+/// Page, section and block index. The queries of `docs/kubernetes.md` are tested in
+/// `administrator.rs`, and the uninstall commands in `uninstall.rs`.
 const BLOCKS: [(&str, &str, usize); 7] = [
     ("docs/hostname.md", "\n## Without a name\n", 0),
     ("docs/uninstall.md", "\n## How to look\n", 0),
@@ -30,7 +31,7 @@ const BLOCKS: [(&str, &str, usize); 7] = [
     ("docs/kubernetes.md", "\n## Another image\n", 0),
 ];
 
-/// The domain that the page of conditions describes.
+/// The example domain of the conditions reference page.
 const DOMAIN: &str = "
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -45,7 +46,7 @@ fn the_manual_gives_commands_that_work() {
         let relay = Relay::ready(cluster)?;
         for (page, section, number) in BLOCKS {
             let lines = shell_block(page, section, number)?;
-            // `scale.rs` does that and waits for it.
+            // `scale.rs` covers scaling the queue pool, and waits for it.
             let lines = lines
                 .lines()
                 .filter(|line| !line.contains("scale queuepool"));

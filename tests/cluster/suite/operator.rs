@@ -1,4 +1,4 @@
-//! The operator as this machine sees it: processes, which a signal reaches without asking anybody.
+//! Inspects and signals the operator's processes directly from the test host.
 
 use std::fs;
 use std::path::PathBuf;
@@ -8,27 +8,27 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::relay::{OPERATOR, Relay};
 
-/// The kernel keeps fifteen letters of a name.
+/// The operator's process name, which the kernel truncates to 15 characters.
 const COMM: &str = "postroad-operat";
 
-/// The operator's own, in the relay's eyes.
+/// The operator's Deployment.
 const DEPLOYMENT: &str = "deployment/postroad-operator";
-/// What `operator/src/fail_point.rs` writes, as the kubelet's directory of a pod has it.
+/// The file written by `operator/src/fail_point.rs`, relative to the kubelet's pod directory.
 const FAIL_POINT_LOG: &str = "volumes/kubernetes.io~empty-dir/state/died-after";
 
-/// The operator dies after everything that it writes for a queue pool.
+/// Makes the operator crash after each write for a queue pool.
 pub const CRASH_AFTER_WRITES: &str = "POSTROAD_FAIL_POINTS=all";
-/// The operator takes domains' word for how long a minute is.
+/// Makes the operator honour the test clock annotation on domains.
 pub const TEST_CLOCK: &str = "POSTROAD_TEST_CLOCK=true";
-/// Neither.
+/// `kubectl set env` arguments that unset both variables.
 const UNSET_TEST_ENV: [&str; 2] = ["POSTROAD_FAIL_POINTS-", "POSTROAD_TEST_CLOCK-"];
 
-/// From now on the operator runs with this in its environment.
+/// Restarts the operator with `variable` in its environment.
 pub fn restart_with_env(relay: &Relay<'_>, variable: &str) -> Result<()> {
     set(relay, &[variable])
 }
 
-/// It runs as the chart has it.
+/// Restores the operator's environment to the chart's defaults.
 pub fn reset_env(relay: &Relay<'_>) -> Result<()> {
     set(relay, &UNSET_TEST_ENV)
 }
@@ -42,7 +42,8 @@ fn set(relay: &Relay<'_>, variables: &[&str]) -> Result<()> {
     ours(&["rollout", "status", DEPLOYMENT, "--timeout=2m"])
 }
 
-/// What operators wrote that died of it since the last question. Each has a new pod, which waits for nothing before it starts.
+/// Returns the writes after which an operator crashed since the last call. Deletes each crashed
+/// pod, so that its replacement starts without backoff.
 pub fn take_crash_points(relay: &Relay<'_>) -> Result<Vec<String>> {
     let cluster = relay.cluster;
     let in_ours = |rest: &[&str]| cluster.kubectl(&[["-n", OPERATOR].as_slice(), rest].concat());
@@ -52,7 +53,7 @@ pub fn take_crash_points(relay: &Relay<'_>) -> Result<Vec<String>> {
         let Some((pod, uid)) = line.split_once(' ') else {
             continue;
         };
-        // There is none as long as it did not die.
+        // The file exists only after a crash.
         let notes = cluster
             .dir
             .join("kubelet/pods")
@@ -68,16 +69,16 @@ pub fn take_crash_points(relay: &Relay<'_>) -> Result<Vec<String>> {
     Ok(writes)
 }
 
-/// Directories in /proc of all operators that run here.
+/// Returns the `/proc` directories of all operator processes on this host.
 fn processes() -> Result<Vec<PathBuf>> {
     let all = fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
-    // What ended meanwhile has no name any more.
+    // A process that has just exited has no `comm` file.
     let comm = |process: &PathBuf| fs::read_to_string(process.join("comm")).unwrap_or_default();
     Ok(all.filter(|process| comm(process).trim() == COMM).collect())
 }
 
-/// Kills whoever holds the Lease where he stands; he has no time to give it up. Says whether he was there: the holder may be
-/// one that was killed before.
+/// Sends SIGKILL to the Lease holder, so that it cannot release the Lease. Returns `false` if the
+/// holder is not running, for example because it was already killed.
 pub fn kill_leader(relay: &Relay<'_>) -> Result<bool> {
     let lease = "lease/postroad-leader";
     let holder = relay
@@ -101,11 +102,11 @@ pub fn kill_leader(relay: &Relay<'_>) -> Result<bool> {
     Ok(false)
 }
 
-/// The largest resident set of the operators, KiB.
+/// Returns the largest resident set size of the operator processes, in KiB.
 pub fn rss() -> Result<u64> {
     let mut largest = None;
     for process in processes()? {
-        // It may have ended since.
+        // The process may have exited since it was listed.
         let status = fs::read_to_string(process.join("status")).unwrap_or_default();
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
         let rss = line.and_then(|line| line.trim().trim_end_matches(" kB").parse().ok());

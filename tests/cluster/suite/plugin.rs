@@ -1,4 +1,5 @@
-//! `kubectl postroad` against the real API server: the commands of its page, what each role allows, and the bundle.
+//! Tests `kubectl postroad` against a real API server: the documented commands, role permissions
+//! and the support bundle.
 
 use std::fs;
 use std::net::TcpListener;
@@ -17,7 +18,7 @@ const PAGE: &str = "docs/kubectl.md";
 const SUPPORT: &str = "system:serviceaccount:mail:support";
 const SENDER: &str = "quentin@sender.test";
 const RECIPIENT: &str = "rosalind@plugin.test";
-/// The kubeconfig of a user who has a token and nothing else.
+/// Flag that selects the kubeconfig of a user who has only a token.
 pub const AS_SUPPORT: &str = "--kubeconfig support.conf";
 /// A withdrawn role must stop working within this time.
 const REVOCATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -171,7 +172,7 @@ fn check_bundle(station: &Workstation<'_>, reply: &str) -> Result<()> {
         logs.contains(RECIPIENT),
         "the logs have no address to remove"
     );
-    // Somebody pasted a key where the bundle reads.
+    // Simulate a private key pasted into an object that the bundle collects.
     station.shell("postroad pki init --cluster pasted --out pasted")?;
     let key = fs::read_to_string(station.home.path().join("pasted/ca.key"))?;
     relay.kubectl(&[

@@ -1,5 +1,5 @@
-//! Who relays through a TCP proxy in front of a pool: a pod in a namespace of its own, as a TCP ingress is one. The proxy is a thread
-//! of this process in that pod's network.
+//! Tests relay permissions behind a TCP proxy. Like a TCP ingress, the proxy has a pod in its own
+//! namespace. It runs as a thread of this process in that pod's network namespace.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -18,9 +18,10 @@ use serde_json::{Value, json};
 use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::smtp;
 
-/// The namespace of the proxy's pod, and of one with a client.
+/// Namespace of the proxy pod and the client pod.
 const INGRESS: &str = "ingress";
-/// Nothing runs there but what holds the network; by its variable the process is found.
+/// A pause pod that only provides a network namespace. Its environment variable identifies its
+/// process.
 const POD: &str = "
 apiVersion: v1
 kind: Pod
@@ -34,7 +35,7 @@ spec:
     imagePullPolicy: Never
     env: [{name: POSTROAD_TEST_POD, value: NAME}]
 ";
-/// Pods may send for it, and the rest of the world, this machine too, may not.
+/// A domain for which only pods may send. The test host may not.
 const DOMAIN: &str = "
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -46,7 +47,7 @@ const RECIPIENT: &str = "b@elsewhere.test";
 /// Where the proxy listens.
 const PORT: u16 = 2500;
 
-/// A pod's network, by the process that runs in it.
+/// A pod's network namespace, found through the pod's process.
 struct Pod {
     network: PathBuf,
     address: IpAddr,
@@ -80,7 +81,7 @@ impl Pod {
         })
     }
 
-    /// Runs something as if in the pod; threads that it starts are there too.
+    /// Runs a closure in the pod's network namespace. Threads that it spawns inherit the namespace.
     fn run_inside<T: Send + 'static>(
         &self,
         run: impl FnOnce() -> Result<T> + Send + 'static,
@@ -93,7 +94,8 @@ impl Pod {
         inside.join().map_err(|_| anyhow!("it panicked"))?
     }
 
-    /// A proxy in front of `server`. With `headers` it says for whom it connects.
+    /// Starts a proxy in front of `server`. It sends a PROXY protocol header while `headers` is
+    /// set.
     fn proxy(&self, server: SocketAddr, headers: Arc<AtomicBool>) -> Result<SocketAddr> {
         let address = SocketAddr::new(self.address, PORT);
         self.run_inside(move || {
@@ -101,7 +103,7 @@ impl Pod {
             thread::spawn(move || {
                 for client in listener.incoming().flatten() {
                     let headers = headers.load(Ordering::Relaxed);
-                    // A connection that breaks off is the test's to notice.
+                    // The test notices a broken connection on the client side.
                     thread::spawn(move || forward(client, server, headers));
                 }
             });
@@ -129,13 +131,13 @@ fn forward(client: TcpStream, server: SocketAddr, headers: bool) -> io::Result<(
     back.join().map_or(Ok(()), |copied| copied.map(drop))
 }
 
-/// States this of the pool, and waits until all its nodes do so.
+/// Patches the edge pool's spec and waits for the rollout.
 fn update_edge_pool(relay: &Relay<'_>, spec: &Value) -> Result<()> {
     relay.patch_spec("edgepool", spec)?;
     relay.wait_for_replicas("edgepool", 2)
 }
 
-/// The answer to a recipient of others must begin so and name these words.
+/// Checks that a reply to `RCPT` starts with `begin` and contains `words`.
 fn check_reply(from: &str, reply: &str, begin: &str, words: &str) -> Result<()> {
     eprintln!("{from}: {reply}");
     ensure!(
@@ -195,14 +197,15 @@ fn strangers_behind_a_proxy_in_a_permitted_network_do_not_relay() {
     });
 }
 
-/// A pool that is older than the field goes on as before, also after the operator started again, until it gets a load balancer.
+/// Checks that a pool that predates `clientAddress` keeps its behaviour, even across an operator
+/// restart, until it gets a load balancer.
 fn check_legacy_pool(relay: &Relay<'_>, inside: &dyn Fn() -> Result<String>) -> Result<()> {
     let mark = |value: &str| {
         let mark = format!("postroad.dev/missing-client-address{value}");
         let all = ["annotate", "--overwrite", "deployment/postroad-edge", &mark];
         relay.kubectl(&all)
     };
-    // As operators made it that did not know the field.
+    // Make the Deployment look as if an older operator had created it.
     mark("-")?;
     relay.until("the operator sees an older pool", SHORT_TIMEOUT, || {
         let path = "{.metadata.annotations.postroad\\.dev/missing-client-address}";

@@ -1,4 +1,4 @@
-//! The installation that the README links to, word for word, and the reader of the manual's command blocks.
+//! Runs the installation guide verbatim, and extracts command blocks from the manual.
 
 use std::fs;
 use std::time::Instant;
@@ -23,7 +23,7 @@ pub fn section(page: &str, heading: &str) -> Result<String> {
     shell_block(page, &format!("\n## {heading}\n"), 0).with_context(|| format!("{page}, {heading}"))
 }
 
-/// One shell block of the section that follows the text `section`.
+/// Returns shell block `number` (from 0) of the section that follows the text `section`.
 pub fn shell_block(page: &str, section: &str, number: usize) -> Result<String> {
     let text = fs::read_to_string(checkout().join(page))?;
     let (_, section) = text.split_once(section).context("the section is gone")?;
@@ -41,7 +41,7 @@ fn install_guide_relays_signed_mail_to_external_postfix() {
     crate::with_diagnostics("mail", |cluster| {
         let relay = Relay::ready(cluster)?;
         operator::restart_with_env(&relay, operator::TEST_CLOCK)?;
-        // Keys of an earlier run outlived their domain, and would be taken over.
+        // Delete keys left by an earlier run, which the operator would otherwise adopt.
         let old = "postroad.dev/relay-domain=example-com";
         relay.kubectl(&["delete", "secrets", "-l", old])?;
         let world = ExternalMailServer::start()?;

@@ -1,5 +1,5 @@
-//! The relay that the tests share: both charts, installed by the commands of docs/install.md. It is as the charts make it when a test
-//! begins, whatever an earlier one left.
+//! The relay shared by all tests: both charts, installed with the commands of `docs/install.md`.
+//! Each test starts with the relay reset to the charts' defaults.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -19,38 +19,39 @@ use crate::{operator, readme};
 pub const MAIL: &str = "mail";
 /// Namespace of the operator.
 pub const OPERATOR: &str = "postroad-system";
-/// Both charts, as the manual names them; the one that needs the other comes first.
+/// Release name and namespace of both charts, as in the manual. The dependent chart comes first.
 const RELEASES: [(&str, &str); 2] = [("relay", MAIL), ("postroad", OPERATOR)];
 /// Namespaces that tests make for tenants.
 const TENANTS: [&str; 5] = ["tenant", "many", "brief", "alone", "shop"];
-/// What the charts make: pool and number of nodes.
+/// The pools that the charts create, with their node counts.
 const POOLS: [(&str, usize); 3] = [("edgepool", 2), ("queuepool", 3), ("deliverypool", 2)];
-/// The image's user: a hostPath is not given to the pod's group by the kubelet.
+/// The image's UID. The kubelet does not apply `fsGroup` to a hostPath volume.
 const USER: u32 = 65532;
-/// Volumes that are there to be claimed: three to begin with, and whatever comes and goes in the tests.
+/// Number of volumes to provision: three for the initial queue, the rest for nodes that tests add.
 const VOLUMES: usize = 48;
-/// SMTP of the edges' Service: `port` of the chart's listener.
+/// SMTP port of the edge Service: the `port` of the chart's listener.
 pub const SERVICE_PORT: u16 = 25;
-/// SMTP of each of their pods: its `containerPort`.
+/// SMTP port of each edge pod: its `containerPort`.
 pub const POD_PORT: u16 = 2525;
-/// Pods start, find each other and elect: seconds on a quiet machine.
+/// Timeout for pods to start, discover each other and elect leaders. This takes seconds on an idle
+/// machine.
 pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
-/// What nothing holds up.
+/// Timeout for operations that should not have to wait for anything.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the first installation took until the relay was ready; set by whichever test made it.
+/// Time from the first installation until the relay was ready. Set by the test that installed it.
 pub static INSTALL_DURATION: OnceLock<Duration> = OnceLock::new();
 
-/// See the module.
+/// Handle to the relay that the tests share.
 pub struct Relay<'a> {
-    /// Where it runs.
+    /// The cluster in which the relay runs.
     pub cluster: &'a Kubernetes,
 }
 
 impl<'a> Relay<'a> {
-    /// The relay, installed if it is not, and as the charts make it.
+    /// Installs the relay if needed and resets it to the charts' defaults.
     pub fn ready(cluster: &'a Kubernetes) -> Result<Relay<'a>> {
-        // An earlier test may have died while the API server was away.
+        // An earlier test may have failed while the API server was stopped.
         let started = cluster.script("apiserver").arg("start").status()?;
         ensure!(started.success(), "the API server does not come back");
         let relay = Relay { cluster };
@@ -59,7 +60,8 @@ impl<'a> Relay<'a> {
             whole &= is_deployed(cluster, release, namespace)?;
         }
         if !whole {
-            // The manual's lines are for a cluster that has neither; an installation that broke off may have left one.
+            // The manual's commands expect neither release to exist, but an aborted installation
+            // may have left one.
             relay.force_delete_queues()?;
             relay.uninstall()?;
             relay.install()?;
@@ -68,7 +70,8 @@ impl<'a> Relay<'a> {
         Ok(relay)
     }
 
-    /// What an installation needs: volumes, and a namespace that takes nothing but the strictest pods.
+    /// Creates the prerequisites: volumes, and a namespace that enforces the `restricted` pod
+    /// security level.
     pub fn prepare(&self) -> Result<()> {
         self.volumes()?;
         self.cluster.apply(&format!(
@@ -76,7 +79,7 @@ impl<'a> Relay<'a> {
         ))
     }
 
-    /// Installs both charts by the manual's lines.
+    /// Installs both charts with the manual's commands.
     pub fn install(&self) -> Result<()> {
         self.prepare()?;
         let start = Instant::now();
@@ -89,12 +92,13 @@ impl<'a> Relay<'a> {
         Ok(())
     }
 
-    /// Lets a queue go that waits for its mail to be delivered: whoever would take it ended with an earlier test.
+    /// Forces the deletion of a queue that is waiting to drain. Its next hop ended with an earlier
+    /// test.
     fn force_delete_queues(&self) -> Result<()> {
         let may_go = "postroad.dev/force-forget=true";
         let annotate = ["annotate", "--overwrite", "queuepools", "--all", may_go];
         if self.kubectl(&annotate).is_err() {
-            // There is none, or no such kind yet.
+            // No queue pool exists, or the CRD is not installed yet.
             return Ok(());
         }
         let waits = "jsonpath={.items[*].metadata.deletionTimestamp}";
@@ -103,7 +107,8 @@ impl<'a> Relay<'a> {
             ensure!(waits.is_empty(), "deleted {waits}");
             Ok(())
         })?;
-        // The nodes that delivered for it are the operator's to take away, which is uninstalled next.
+        // Wait for the operator to remove the draining delivery nodes, because it is uninstalled
+        // next.
         self.until(
             "no nodes go on for a queue that is gone",
             SHORT_TIMEOUT,
@@ -115,7 +120,7 @@ impl<'a> Relay<'a> {
         )
     }
 
-    /// Takes away what of both charts is there; returns when no node runs.
+    /// Uninstalls both charts, if present, and waits until no node runs.
     pub fn uninstall(&self) -> Result<()> {
         for (release, namespace) in RELEASES {
             let uninstall = ["uninstall", release, "--namespace", namespace];
@@ -129,7 +134,7 @@ impl<'a> Relay<'a> {
         })
     }
 
-    /// Directories as volumes: there is nobody who makes them when they are claimed.
+    /// Creates hostPath volumes, because the cluster has no dynamic provisioner.
     fn volumes(&self) -> Result<()> {
         let mut all = String::new();
         for number in 0..VOLUMES {
@@ -142,29 +147,31 @@ impl<'a> Relay<'a> {
                  accessModes: [ReadWriteOnce]\n  persistentVolumeReclaimPolicy: Retain\n  hostPath: {{path: {path}}}\n"
             ));
         }
-        // A directory says nothing of its volume: whoever made it may have died in between.
+        // Always apply: an earlier run may have died after creating a directory but before creating
+        // its volume.
         self.cluster.apply(&all)
     }
 
-    /// Whatever an earlier test left, also one that failed half way: nobody's domains, and cluster and pools as the chart
-    /// declares them, all nodes ready.
+    /// Undoes the changes of earlier tests, including failed ones. Deletes all domains, resets the
+    /// cluster and pools to the chart's manifest, and waits until all nodes are ready.
     fn restore(&self) -> Result<()> {
         let mut delete = vec!["delete", "namespace", "--ignore-not-found"];
         delete.extend(TENANTS);
-        // A namespace takes five seconds or more to go, in which the rest is restored.
+        // Deleting a namespace takes five seconds or more, so restore the rest meanwhile.
         self.cluster
             .kubectl(&[delete.as_slice(), &["--wait=false"]].concat())?;
         self.kubectl(&["delete", "relaydomains", "--all"])?;
         operator::reset_env(self)?;
-        // Put, not merged: what the chart does not name becomes the default, the number of nodes too.
+        // Replace rather than merge, so that fields the chart omits, including the node count,
+        // return to their defaults.
         let manifest = ["get", "manifest", "relay", "--namespace", MAIL];
         let manifest = run(&mut self.cluster.tool("helm4", &manifest))?;
-        // The operator may write a status between kubectl's reading and its writing.
+        // Retry on conflict: the operator may write a status between kubectl's read and write.
         self.until("everything is as the chart made it", SHORT_TIMEOUT, || {
             self.cluster
                 .kubectl_with_stdin(&["replace", "-f", "-"], &manifest)
         })?;
-        // Helm 4 takes away only what says that it is Helm's, and that does not stand in the manifest.
+        // Helm 4 only deletes objects with its ownership annotations, which the manifest lacks.
         let owned = ["annotate", "--overwrite", "-f", "-"];
         let by = [
             "meta.helm.sh/release-name=relay",
@@ -172,7 +179,7 @@ impl<'a> Relay<'a> {
         ];
         let annotate = [owned.as_slice(), &by].concat();
         self.cluster.kubectl_with_stdin(&annotate, &manifest)?;
-        // A cluster that names no image goes on with the last one.
+        // A RelayCluster without an image keeps using its previous one.
         if self.field("relaycluster/postroad", "{.status.image}")? != IMAGE {
             self.patch_spec("relaycluster", &json!({"image": IMAGE}))?;
         }
@@ -181,7 +188,8 @@ impl<'a> Relay<'a> {
         self.wait_until_ready()
     }
 
-    /// Waits until each pool has as many nodes as the charts make, all as declared, and the relay is ready.
+    /// Waits until each pool has its default node count, all nodes are up to date, and the relay is
+    /// ready.
     pub fn wait_until_ready(&self) -> Result<()> {
         for (pool, nodes) in POOLS {
             self.wait_for_replicas(pool, nodes)?;
@@ -189,7 +197,7 @@ impl<'a> Relay<'a> {
         self.wait("relaycluster/postroad", "condition=Ready", STARTUP_TIMEOUT)
     }
 
-    /// Waits until each of as many nodes as the charts make has this image.
+    /// Waits until the default number of nodes run `image`.
     pub fn wait_for_image(&self, image: &str) -> Result<()> {
         let count: usize = POOLS.iter().map(|(_, nodes)| nodes).sum();
         let nodes = ["get", "pods", "-l", "app.kubernetes.io/name=postroad"];
@@ -203,21 +211,22 @@ impl<'a> Relay<'a> {
         })
     }
 
-    /// Merges this into the spec of the relay's object of a kind; `null` takes a field away.
+    /// Merge-patches the spec of the relay's object of `kind`. `null` removes a field.
     pub fn patch_spec(&self, kind: &str, spec: &Value) -> Result<()> {
         let patch = json!({ "spec": spec }).to_string();
         self.kubectl(&["patch", kind, "postroad", "--type=merge", "-p", &patch])
             .map(drop)
     }
 
-    /// `kubectl scale`.
+    /// Runs `kubectl scale` on a pool.
     pub fn scale(&self, pool: &str, nodes: usize) -> Result<()> {
         let object = format!("{pool}/postroad");
         let replicas = format!("--replicas={nodes}");
         self.kubectl(&["scale", &object, &replicas]).map(drop)
     }
 
-    /// Waits until a pool has so many nodes, all of them as it is declared now and ready, and nothing is under way.
+    /// Waits until a pool has `nodes` nodes, all up to date and ready, with no operation in
+    /// progress.
     pub fn wait_for_replicas(&self, pool: &str, nodes: usize) -> Result<()> {
         let what = format!("{pool} has {nodes} nodes");
         let condition = |type_: &str, field: &str| {
@@ -262,7 +271,7 @@ impl<'a> Relay<'a> {
         Ok(names.map(str::to_owned).collect())
     }
 
-    /// `kubectl wait`.
+    /// Runs `kubectl wait`.
     pub fn wait(&self, object: &str, condition: &str, limit: Duration) -> Result<()> {
         let condition = format!("--for={condition}");
         let limit = format!("--timeout={}s", limit.as_secs());
@@ -273,7 +282,7 @@ impl<'a> Relay<'a> {
         })
     }
 
-    /// Waits until something is so.
+    /// Polls a check until it succeeds or `limit` elapses.
     pub fn until<T>(
         &self,
         what: &str,
@@ -295,14 +304,15 @@ impl<'a> Relay<'a> {
         self.cluster.field(MAIL, object, path)
     }
 
-    /// Where the relay accepts mail: its Service.
+    /// Returns the SMTP address of the edge Service.
     pub fn edge(&self) -> Result<SocketAddr> {
         let address = self.field("service/postroad-edge", "{.spec.clusterIP}")?;
         let address = address.parse().with_context(|| address.clone())?;
         Ok(SocketAddr::new(address, SERVICE_PORT))
     }
 
-    /// Where one edge accepts mail, whatever the Service thinks of it: a pod listens where it may without being root.
+    /// Returns the SMTP address of one edge pod, bypassing the Service. Pods listen on an
+    /// unprivileged port.
     pub fn edge_at(&self, pod: &str) -> Result<SocketAddr> {
         let address = self.field(&format!("pod/{pod}"), "{.status.podIP}")?;
         let address = address.parse().with_context(|| address.clone())?;
@@ -310,14 +320,14 @@ impl<'a> Relay<'a> {
     }
 }
 
-/// Whether a release is installed whole: one that broke off has a status too.
+/// Returns whether a release is fully deployed. An aborted installation also has a status.
 fn is_deployed(cluster: &Kubernetes, release: &str, namespace: &str) -> Result<bool> {
     let list = ["list", "--namespace", namespace, "--deployed", "--short"];
     let found = run(&mut cluster.tool("helm4", &list))?;
     Ok(found.lines().any(|name| name == release))
 }
 
-/// Where a chart lies.
+/// Returns the path of a chart.
 pub fn chart(name: &str) -> PathBuf {
     checkout().join("charts").join(name)
 }

@@ -1,4 +1,5 @@
-//! A relay of the first release is upgraded under load by the manual's commands, taken back while the format is held, and upgraded for good.
+//! Upgrades the first release under load with the manual's commands, rolls back while the storage
+//! format is held, then completes the upgrade.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -18,11 +19,11 @@ use crate::upgrade::check_rollout_order;
 
 const PAGE: &str = "docs/upgrade.md";
 const SECTION: &str = "\n## On Kubernetes\n";
-/// What `tests/first-release-image` builds.
+/// The image that `tests/first-release-image` builds.
 const FIRST_RELEASE_IMAGE: &str = "ghcr.io/postroad/postroad:f4e3126";
-/// The longest time without a 250: an election or two.
+/// Longest allowed gap between 250 replies: one or two leader elections.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
-/// Messages that are deferred once, so that they wait in the queue while its programs change.
+/// Number of messages that are deferred once, so that they stay queued during the upgrade.
 const DEFERRED: u64 = 3;
 
 /// The section's command blocks, in their order.
@@ -131,7 +132,7 @@ fn first_release_upgrades_and_rolls_back_under_load() {
         };
 
         change(Step::Operator, FIRST_RELEASE_IMAGE, "operator")?;
-        // These nodes acknowledge by expiry times only.
+        // Nodes of the first release acknowledge a CA rotation only through expiry times.
         crate::authority::rotate(&relay)?;
         change(Step::Nodes, IMAGE, "upgraded")?;
         check_rollout_order(&relay)?;
@@ -155,7 +156,7 @@ fn new_operator_leads(relay: &Relay<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Gives the figures with which those of `domains::` are compared.
+/// Provides baseline figures for the `domains::` tests.
 #[test]
 #[ignore = "needs a new cluster of tests/cluster/up, and builds the first release once"]
 fn the_first_release_takes_many_domains() {

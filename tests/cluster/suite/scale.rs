@@ -1,4 +1,4 @@
-//! `kubectl scale`, each pool out and in again, while mail passes.
+//! Scales each pool out and in with `kubectl scale` under load.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -10,13 +10,14 @@ use crate::operator;
 use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::traffic::Traffic;
 
-/// Nodes that drain hold nobody up.
+/// Longest allowed gap between 250 replies. Draining nodes must not block clients.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(10);
-/// A leader that goes is followed by another within an election or two.
+/// Longest allowed gap between 250 replies when leaders move: one or two elections.
 const MAX_ELECTION_GAP: Duration = Duration::from_secs(20);
-/// Of the one Kubernetes node (`tests/cluster/up`).
+/// Zone of the single Kubernetes node (see `tests/cluster/up`).
 const ZONE: &str = "a";
-/// What the operator writes when a queue node comes, and when it goes (`operator/src/queue_pool/act.rs`).
+/// The operator's writes when it adds a queue node; `SCALE_IN_WRITES` lists those for removal (see
+/// `operator/src/queue_pool/act.rs`).
 const SCALE_OUT_WRITES: [&str; 5] = [
     "claim-created",
     "certificate-made",
@@ -34,7 +35,7 @@ fn edges_and_delivery_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refuse
         let traffic = Traffic::start(&relay, "stateless")?;
         for nodes in [4, 2] {
             let start = Instant::now();
-            // Both at once: neither knows of the other.
+            // Scale both at once, since the pools are independent.
             relay.scale("edgepool", nodes)?;
             relay.scale("deliverypool", nodes)?;
             relay.wait_for_replicas("edgepool", nodes)?;
@@ -73,7 +74,7 @@ fn queue_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refused() {
             traffic.wait_for_acks(100)?;
         }
         traffic.end(MAX_ELECTION_GAP)?;
-        // Those that came last went first, and their volumes say of whom they were.
+        // The newest nodes are removed first, and their claims record the retired node IDs.
         ensure!(relay.pods("queuepool")? == before, "other nodes stayed");
         let retired = "{.items[*].metadata.annotations.postroad\\.dev/retired-node-id}";
         let retired = relay.field("persistentvolumeclaims", retired)?;
@@ -120,7 +121,8 @@ fn queue_pool_scales_despite_operator_crash_after_each_write() {
     });
 }
 
-/// Each node of the queue holds copies, and its three copies of each of 17 groups are shared out evenly.
+/// Checks that the three replicas of each of the 17 Raft groups are spread evenly over all queue
+/// nodes.
 fn check_replicas_balanced(relay: &Relay<'_>, nodes: usize) -> Result<()> {
     let held = relay.field("queuepool/postroad", "{.status.members[*].groups}")?;
     let held: Vec<usize> = held

@@ -1,5 +1,5 @@
-//! DKIM: a key signs only after its record was seen at the domain's name server, is followed by another, and ceases to sign when
-//! its record goes or when it is revoked.
+//! DKIM key lifecycle. A key signs only after its record is published, can be rotated, and stops
+//! signing when its record is removed or it is revoked.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -99,7 +99,8 @@ fn revoke(relay: &Relay<'_>, selector: &str) -> Result<()> {
     Ok(())
 }
 
-/// With `onMissingKey: Defer` mail waits until a key signs: the successor of the revoked one, as soon as its record is there.
+/// Checks that with `onMissingKey: Defer`, mail waits until the record of the revoked key's
+/// successor is published.
 fn waits_for_a_key(domain: &Domain<'_>, server: &mut Knot, revoked: &str) -> Result<()> {
     let relay = domain.relay;
     let patch = json!({"spec": {"outbound": {"dkim": {"onMissingKey": "Defer"}}}}).to_string();
@@ -132,7 +133,8 @@ fn waits_for_a_key(domain: &Domain<'_>, server: &mut Knot, revoked: &str) -> Res
             Ok(())
         },
     )?;
-    // The first two still verify what is under way, one may come back, and two follow that one and the revoked one.
+    // Five records: the first two still verify mail in transit, the failed key may recover, and two
+    // succeed the failed and the revoked key.
     let records = domain.records(5)?;
     domain.publish(server, &records);
     domain.wait_for_selectors("another key signs", |active| {

@@ -90,7 +90,7 @@ fn a_sink_gets_the_events_of_its_namespace_and_no_others() {
         cluster.kubectl(&["-n", TENANT, "create", "secret", "generic", "hook", &secret])?;
         has_reason("own", "AsDeclared")?;
 
-        // Nobody listens at the targets, so the mail waits.
+        // Nothing listens at the target, so the mail stays queued.
         let port = free_port::free_port()?;
         let inbound = json!({"targets": [{"host": HOST.to_string(), "port": port}]});
         apply(
@@ -100,7 +100,8 @@ fn a_sink_gets_the_events_of_its_namespace_and_no_others() {
         )?;
         declare(&relay, "foreign", port)?;
         wait_until_accepted(&relay, "bob@hooked.test")?;
-        // One message for both tenants: the foreign event comes first in the same shard, so it cannot merely be late.
+        // One message for both tenants: the foreign event comes first in the same shard, so it
+        // cannot merely be late.
         let mut session = smtp::Session::open(relay.edge()?)?;
         for line in [
             "MAIL FROM:<>",

@@ -1,4 +1,5 @@
-//! The image in a bare Pod, as the strictest namespace takes it: the program runs, and relays a message out of the cluster.
+//! Runs the image in a bare Pod under the `restricted` pod security level, and relays a message out
+//! of the cluster.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -9,7 +10,7 @@ use harness::kubernetes::{EXTERNAL_MX_ADDRESS, ExternalMailServer, IMAGE};
 
 use crate::in_namespace;
 
-/// `up` with one domain, whose mail server is in the world. Everything that pod security `restricted` asks for.
+/// A `restricted` namespace, and the config for `up`: one domain with an external mail server.
 const MANIFEST: &str = r#"
 apiVersion: v1
 kind: Namespace
@@ -67,7 +68,7 @@ fn a_bare_pod_under_restricted_security_relays_a_message_to_postfix() {
         let world = ExternalMailServer::start()?;
         let start = Instant::now();
         cluster.apply(&MANIFEST.replace("WORLD", EXTERNAL_MX_ADDRESS))?;
-        // The namespace's account appears a moment after the namespace, and no pod is admitted before.
+        // Pods are rejected until the default ServiceAccount exists, shortly after the namespace.
         cluster.until(
             "the default service account",
             Duration::from_secs(10),

@@ -1,4 +1,4 @@
-//! One question to an SMTP server.
+//! A minimal blocking SMTP client.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-/// Nothing here waits for a queue.
+/// Connect and read timeout.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A session that greeted.
+/// An SMTP session after EHLO.
 pub struct Session {
     read: BufReader<TcpStream>,
 }
@@ -28,7 +28,7 @@ impl Session {
         Ok(session)
     }
 
-    /// Says something and gives the last line of the answer.
+    /// Sends a line and returns the last line of the reply.
     pub fn command(&mut self, line: &str) -> Result<String> {
         let line = format!("{line}\r\n");
         self.read.get_mut().write_all(line.as_bytes())?;
@@ -47,7 +47,7 @@ impl Session {
     }
 }
 
-/// Hands a message over; gives the answer to its final dot.
+/// Submits a message and returns the reply to the final dot.
 pub fn send(server: SocketAddr, sender: &str, recipient: &str, message: &str) -> Result<String> {
     let mut session = Session::open(server)?;
     session.command(&format!("MAIL FROM:<{sender}>"))?;
@@ -58,7 +58,7 @@ pub fn send(server: SocketAddr, sender: &str, recipient: &str, message: &str) ->
     Ok(answer)
 }
 
-/// What a server answers to a recipient.
+/// Returns the server's reply to `RCPT TO`.
 pub fn recipient(server: SocketAddr, sender: &str, recipient: &str) -> Result<String> {
     let mut session = Session::open(server)?;
     session.command(&format!("MAIL FROM:<{sender}>"))?;

@@ -1,4 +1,5 @@
-//! Conditions for pods that cannot start, and for a volume claim that is deleted under a queue node.
+//! Conditions for pods that cannot start, and for a volume claim that is deleted under a queue
+//! node.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ fn contains_all(text: &str, parts: &[&str]) -> Result<()> {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn conditions_name_an_unbound_claim_and_a_pod_that_fits_nowhere() {
     crate::in_namespace(NAMESPACE, |cluster| {
-        // For its operator.
+        // Ensures that the operator is installed.
         Relay::ready(cluster)?;
         cluster.shell(&format!(
             "helm upgrade --install stuck charts/postroad-cluster -n {NAMESPACE} --create-namespace \
@@ -56,7 +57,7 @@ fn claims_are_hidden_from_argo_cd_and_a_deleted_one_is_evacuated() {
         let pod = relay.pods("queuepool")?.pop().unwrap_or_default();
         let claim = format!("pvc/data-{pod}");
 
-        // As an older operator made it.
+        // Make the claim look as if an older operator had created it.
         relay.kubectl(&["annotate", &claim, "argocd.argoproj.io/sync-options-"])?;
         relay.kubectl(&["label", &claim, "app.kubernetes.io/instance=postroad"])?;
         for object in [claim.as_str(), "secret/postroad-ca", "secret/postroad-seal"] {

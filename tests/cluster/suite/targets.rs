@@ -1,4 +1,4 @@
-//! Services of the cluster as targets: by `serviceRef`, and by the names that pods know.
+//! Kubernetes Services as delivery targets, by `serviceRef` and by cluster DNS name.
 
 use anyhow::{Result, ensure};
 use harness::kubernetes::HOST;
@@ -42,7 +42,7 @@ fn delivers(relay: &Relay<'_>, sink: &Sink) -> Result<()> {
         let answer = smtp::send(relay.edge()?, "sender@origin.test", &recipient, &message)?;
         ensure!(answer.starts_with("250"), "{target}: {answer}");
     }
-    // The name server may know the Service a moment after the first message, which is tried again a minute later.
+    // The first attempt may precede the Service's DNS record; it is retried a minute later.
     relay.until("mail arrives by each name", STARTUP_TIMEOUT, || {
         let copies = sink.copies();
         let missing = (0..)
@@ -62,7 +62,7 @@ fn a_service_is_a_target_by_reference_and_by_each_of_its_names() {
         let runtime = Runtime::new()?;
         let sink = runtime.block_on(Sink::at(HOST))?;
         delivers(&relay, &sink)?;
-        // The domains go with the next test's beginning, as all do.
+        // The next test's setup deletes the domains.
         relay
             .kubectl(&["delete", "service/mx", "endpointslice/mx"])
             .map(drop)

@@ -1,5 +1,5 @@
-//! Who may claim what: a tenant that claims another's domain, or a network outside of the cluster's, is told so, and nothing
-//! of it reaches a node.
+//! Tenant isolation. A claim on another tenant's domain, or on a network that the cluster does not
+//! allow, is rejected and never reaches a node.
 
 use std::time::Duration;
 
@@ -13,9 +13,10 @@ use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::smtp;
 use crate::traffic::{declare, wait_until_accepted};
 
-/// The operator looks again after half a minute, and what it was told of a name that is not there counts for a minute.
+/// Timeout for an ownership recheck. The operator rechecks after 30 s and caches a negative DNS
+/// answer for a minute.
 const RECHECK_TIMEOUT: Duration = Duration::from_secs(150);
-/// Where nobody listens: a message that came here would wait.
+/// An inbound spec whose target does not listen, so mail would stay queued.
 const UNREACHABLE_INBOUND: &str = "{targets: [{host: 172.30.255.1, port: 9}]}";
 
 fn claim(relay: &Relay<'_>, namespace: &str, name: &str, domain: &str, more: &str) -> Result<()> {
@@ -25,7 +26,7 @@ fn claim(relay: &Relay<'_>, namespace: &str, name: &str, domain: &str, more: &st
     ))
 }
 
-/// The claim of this namespace is refused for this reason, in its status and in an event.
+/// Waits until the RelayDomain is rejected with `reason`, both in its status and in an event.
 fn expect_rejected(relay: &Relay<'_>, namespace: &str, name: &str, reason: &str) -> Result<()> {
     let (object, cluster) = (format!("relaydomain/{name}"), relay.cluster);
     let condition = ".status.conditions[?(@.type=='Accepted')]";
@@ -64,7 +65,7 @@ fn a_tenant_who_claims_what_is_not_his_is_told_so_and_nothing_of_it_reaches_a_no
             "allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust", "networks": ["10.0.0.0/8"],
         });
         relay.patch_spec("relaycluster", &json!({"access": open}))?;
-        // What was refused counts now without being touched.
+        // The rejected domain is now accepted without being modified.
         wait_until_accepted(&relay, "anybody@stranger.test")?;
         claim(&relay, "tenant", "thief", "taken.test", &inbound)?;
         expect_rejected(&relay, "tenant", "thief", "DomainConflict")?;
@@ -72,7 +73,7 @@ fn a_tenant_who_claims_what_is_not_his_is_told_so_and_nothing_of_it_reaches_a_no
         claim(&relay, "tenant", "wide", "wide.test", wide)?;
         expect_rejected(&relay, "tenant", "wide", "NetworkNotAllowed")?;
 
-        // This machine is in the network that was asked for, and no edge lets it send from the domain.
+        // The test host is in the requested network, but no edge may let it send from the domain.
         for pod in relay.pods("edgepool")? {
             let edge = relay.edge_at(&pod)?;
             let answer = smtp::recipient(edge, "boss@wide.test", "victim@elsewhere.test")?;
@@ -83,7 +84,7 @@ fn a_tenant_who_claims_what_is_not_his_is_told_so_and_nothing_of_it_reaches_a_no
         ensure!(has("taken") && has("stranger"), "{documents}");
         ensure!(!has("thief") && !has("wide"), "reaches nodes: {documents}");
 
-        // The elder's claim goes: the other one's counts.
+        // Deleting the older claim makes the newer one valid.
         relay.kubectl(&["delete", "relaydomain", "taken"])?;
         relay.until("the second claim counts", SHORT_TIMEOUT, || {
             let condition = ".status.conditions[?(@.type=='Accepted')]";
@@ -108,7 +109,8 @@ fn a_tenant_who_claims_what_is_not_his_is_told_so_and_nothing_of_it_reaches_a_no
     });
 }
 
-/// Namespaces of others are admitted, and nothing is said of trust: a domain is theirs once its zone says so.
+/// Other namespaces are allowed but not trusted, so a domain is accepted only after DNS
+/// verification.
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn tenant_domain_is_accepted_after_dns_verification() {
@@ -153,7 +155,7 @@ fn tenant_domain_is_accepted_after_dns_verification() {
         })?;
         wait_until_accepted(&relay, &format!("anybody@{ZONE}"))?;
 
-        // Somebody tidies the zone: the domain's mail goes on.
+        // Remove the challenge record. The domain's mail keeps flowing.
         domain.publish(&mut server, &[]);
         relay.patch_spec("relaycluster", &json!({"access": null}))?;
         expect_rejected(&relay, "owner", "owned", "NamespaceNotAllowed")

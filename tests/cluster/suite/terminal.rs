@@ -1,4 +1,5 @@
-//! A shell for pages whose commands write files or need further tools. It works in a temporary directory that has the charts.
+//! A shell for pages whose commands write files or need further tools. It works in a temporary
+//! directory that has the charts.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -7,7 +8,8 @@ use anyhow::{Context, Result};
 use harness::child::run;
 use harness::kubernetes::{Kubernetes, checkout};
 
-/// `cargo run -p release` reuses the build of the tests. skopeo and cosign neither read nor write the user's settings.
+/// `cargo run -p release` reuses the build of the tests. skopeo and cosign neither read nor write
+/// the user's settings.
 const FUNCTIONS: &str = r#"
 set -o pipefail
 cargo() {
@@ -20,7 +22,7 @@ skopeo() { HOME=$PWD command skopeo "$@"; }
 cosign() { HOME=$PWD COSIGN_PASSWORD=test command cosign "$@"; }
 "#;
 
-/// See the module.
+/// A shell in a temporary directory that links to the charts.
 pub struct Terminal<'a> {
     cluster: &'a Kubernetes,
     directory: tempfile::TempDir,
@@ -41,7 +43,7 @@ impl<'a> Terminal<'a> {
         })
     }
 
-    /// The path of a file in its directory.
+    /// Returns the path of a file in the working directory.
     pub fn file(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }

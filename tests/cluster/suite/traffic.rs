@@ -1,5 +1,5 @@
-//! Mail that passes while something is done to the relay: a client that writes down what got 250, a next hop outside of the
-//! cluster that keeps what it is given, and the judge between them.
+//! Background mail traffic for disruption tests. A client records which messages got 250, an
+//! external next hop stores what it receives, and the two are compared at the end.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -13,14 +13,16 @@ use tokio::runtime::Runtime;
 use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::smtp;
 
-/// Sessions at once.
+/// Number of concurrent SMTP sessions.
 const SESSIONS: usize = 4;
-/// Between two messages of one session: some forty messages a second, so that a machine with two cores has time for the rest.
+/// Pause between messages in one session. Gives about 40 messages per second, which leaves capacity
+/// on a two-core machine.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Mail that was deferred comes again after five minutes; what is older than this is lost.
+/// Time after which an undelivered message counts as lost. Deferred mail is retried after five
+/// minutes.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(400);
 
-/// See the module.
+/// A continuous mail load through the relay, with its receiving server.
 pub struct Traffic<'a> {
     relay: &'a Relay<'a>,
     name: String,
@@ -30,12 +32,13 @@ pub struct Traffic<'a> {
 }
 
 impl<'a> Traffic<'a> {
-    /// Declares the domain `<name>.test`, whose mail goes to this machine, and sends as soon as every edge takes it.
+    /// Creates the domain `<name>.test`, routed to the test host, and starts sending once every
+    /// edge accepts it.
     pub fn start(relay: &'a Relay<'a>, name: &str) -> Result<Traffic<'a>> {
         Traffic::start_with_judge(relay, name, Box::new(|_| Verdict::Accept))
     }
 
-    /// The same with a next hop that answers to each message as `judge` says.
+    /// Like `start`, but `judge` decides the next hop's reply to each message.
     pub fn start_with_judge(
         relay: &'a Relay<'a>,
         name: &str,
@@ -44,7 +47,7 @@ impl<'a> Traffic<'a> {
         Traffic::begin(relay, name, relay.edge()?, HOST, judge)
     }
 
-    /// Like [`Traffic::start`], from this address of the edges to this address of this machine.
+    /// Like [`Traffic::start`], with explicit edge and next hop addresses.
     pub fn between(
         relay: &'a Relay<'a>,
         name: &str,
@@ -89,7 +92,7 @@ impl<'a> Traffic<'a> {
         Ok(traffic)
     }
 
-    /// Messages that got 250 so far.
+    /// Returns the number of messages that got 250.
     pub fn acked(&self) -> u64 {
         self.client.ledger.acked()
     }
@@ -102,27 +105,27 @@ impl<'a> Traffic<'a> {
         Ok(())
     }
 
-    /// Waits until so many more messages got 250.
+    /// Waits until `more` additional messages get 250.
     pub fn wait_for_acks(&self, more: u64) -> Result<()> {
         let count = self.acked() + more;
         self.runtime
             .block_on(self.client.wait_for_acks(count, STARTUP_TIMEOUT))
     }
 
-    /// Sends no more: every message that was begun got its 250.
+    /// Stops sending, after every message in progress has got its 250.
     pub fn stop(&mut self) {
         self.runtime.block_on(self.client.stop());
     }
 
-    /// Ends it, and judges as [`Traffic::verify_delivery`] does.
+    /// Stops the traffic and checks it with [`Traffic::verify_delivery`].
     pub fn end(mut self, max_gap: Duration) -> Result<()> {
         self.wait_for_acks(20)?;
         self.stop();
         self.verify_delivery(max_gap)
     }
 
-    /// Each message that got 250 must arrive as it was sent, none twice without a reason, and nothing may have been refused
-    /// for good; while it was sent, for no longer than `max_gap` nothing at all may have been accepted.
+    /// Checks that every acknowledged message arrives intact, with no unexplained duplicates and no
+    /// permanent rejections. No gap between 250 replies may exceed `max_gap`.
     pub fn verify_delivery(self, max_gap: Duration) -> Result<()> {
         let acked = self.acked();
         let end = Instant::now() + DELIVERY_TIMEOUT;
@@ -161,7 +164,8 @@ impl<'a> Traffic<'a> {
     }
 }
 
-/// Declares the domain `<name>.test` whose mail goes to a port of this machine, and waits until every edge takes it.
+/// Creates the domain `<name>.test`, routed to a port of the test host, and waits until every edge
+/// accepts it.
 pub fn declare(relay: &Relay<'_>, name: &str, port: u16) -> Result<()> {
     declare_at(relay, name, &HOST.to_string(), port)
 }
@@ -174,12 +178,12 @@ fn declare_at(relay: &Relay<'_>, name: &str, host: &str, port: u16) -> Result<()
     wait_until_accepted(relay, &format!("anybody@{name}.test"))
 }
 
-/// Waits until every edge takes mail to a recipient, from anybody.
+/// Waits until every edge accepts mail to `recipient` from an arbitrary sender.
 pub fn wait_until_accepted(relay: &Relay<'_>, recipient: &str) -> Result<()> {
     wait_until_accepted_from(relay, "sender@origin.test", recipient)
 }
 
-/// Waits until every edge takes mail of a sender to a recipient.
+/// Waits until every edge accepts mail from `sender` to `recipient`.
 pub fn wait_until_accepted_from(relay: &Relay<'_>, sender: &str, recipient: &str) -> Result<()> {
     let what = format!("every edge takes mail from {sender} to {recipient}");
     relay.until(&what, SHORT_TIMEOUT, || {

@@ -1,4 +1,4 @@
-//! What happens to a relay that nobody asked for, while mail passes: nothing of it is lost, and what is declared becomes so
+//! Unplanned disruptions under load. No mail may be lost, and the relay must converge to its spec
 //! again.
 
 use std::collections::BTreeSet;
@@ -11,12 +11,14 @@ use crate::operator;
 use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::traffic::Traffic;
 
-/// A leader that goes is followed by another within an election or two.
+/// Longest allowed gap between 250 replies: one or two leader elections.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
-/// An evicted node hands over what it leads, which may take its grace period of a minute, and starts again.
+/// Timeout for an evicted node to transfer leadership, which may take its one-minute grace period,
+/// and restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
-/// Steps that last long enough to be met in the middle: a node joins, another hands its groups over. The others are over within a
-/// second on a fast machine; there the operator is killed when it can be, and at each of their writes by the fail points in `scale`.
+/// Number of steps long enough to be interrupted reliably: a node joining, and a node handing over
+/// its groups. The other steps take under a second on a fast machine; the fail points in `scale`
+/// cover each of their writes.
 const MIN_KILLS: usize = 2;
 
 #[test]
@@ -54,7 +56,7 @@ fn uid(relay: &Relay<'_>, pod: &str) -> Result<String> {
     relay.field(&format!("pod/{pod}"), "{.metadata.uid}")
 }
 
-/// Waits until another pod of the name is ready: until then the pool's status may still be the one of before.
+/// Waits until a new pod with this name is ready. Before that, the pool's status may be stale.
 fn wait_for_restart(relay: &Relay<'_>, pod: &str, before: &str) -> Result<()> {
     relay.until(&format!("{pod} is back"), RESTART_TIMEOUT, || {
         let ready = "{.status.conditions[?(@.type=='Ready')].status}";
@@ -65,7 +67,7 @@ fn wait_for_restart(relay: &Relay<'_>, pod: &str, before: &str) -> Result<()> {
     })
 }
 
-/// As `kubectl drain` does it.
+/// Evicts a pod through the Eviction API, as `kubectl drain` does.
 fn evict(relay: &Relay<'_>, pod: &str) -> Result<()> {
     let path = format!("/api/v1/namespaces/mail/pods/{pod}/eviction");
     let eviction = format!(
@@ -94,7 +96,7 @@ fn node_with_lost_volume_is_replaced_despite_operator_kills() {
             }
             let step = current_operation(&relay)?;
             let new = !step.is_empty() && !killed_in.contains(&step);
-            // What was written in between was another step.
+            // Count the kill only if the step did not advance meanwhile.
             if new && operator::kill_leader(&relay)? && current_operation(&relay)? == step {
                 eprintln!("the operator was killed at {:?}: {step}", start.elapsed());
                 killed_in.insert(step.clone());
@@ -112,14 +114,14 @@ fn node_with_lost_volume_is_replaced_despite_operator_kills() {
     });
 }
 
-/// The queue knows the node no more.
+/// Returns whether the queue has three members and `pod` is not one of them.
 fn replaced(relay: &Relay<'_>, pod: &str) -> Result<bool> {
     let members = relay.field("queuepool/postroad", "{.status.members[*].podName}")?;
     let members: Vec<&str> = members.split_whitespace().collect();
     Ok(members.len() == 3 && !members.contains(&pod))
 }
 
-/// What the operator is at; empty: nothing.
+/// Returns the operator's current operation and step, or an empty string if it is idle.
 fn current_operation(relay: &Relay<'_>) -> Result<String> {
     let step = "{.status.operation.type} {.status.operation.nodeID} {.status.operation.step}";
     let step = relay.field("queuepool/postroad", step)?;
@@ -133,7 +135,7 @@ fn mail_flows_during_api_server_outage_and_pools_converge() {
         let relay = Relay::ready(cluster)?;
         let traffic = Traffic::start(&relay, "headless")?;
         let away = Duration::from_secs(size(30, 120));
-        // What is asked for in the last moment waits.
+        // Changes requested just before the outage must be applied after it.
         relay.scale("edgepool", 3)?;
         relay.scale("queuepool", 4)?;
         ensure!(cluster.script("apiserver").arg("stop").status()?.success());

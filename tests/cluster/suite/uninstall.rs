@@ -1,4 +1,4 @@
-//! What stays when the charts go, and what finds it again.
+//! Tests which objects survive an uninstall, and that a reinstall adopts them.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -10,9 +10,10 @@ use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
 use crate::smtp;
 use crate::traffic::Traffic;
 
-/// Nothing is done to the relay while it accepts mail.
+/// Longest allowed gap between 250 replies. The relay is not disturbed while it accepts mail.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(10);
-/// What must be the same afterwards: kinds, volume claims, the CA, the sealing key and the keys that sign.
+/// Resource types that must survive: CRDs, volume claims, and the Secrets with the CA, sealing key
+/// and DKIM keys.
 const RETAINED_KINDS: [&str; 3] = [
     "customresourcedefinitions",
     "persistentvolumeclaims",
@@ -36,11 +37,11 @@ fn reinstall_adopts_retained_objects_and_queued_mail() {
             ensure!(keys >= 2, "{keys} keys");
             Ok(())
         })?;
-        // Mail that nobody takes away stays in the queue.
+        // Without delivery nodes, mail stays queued.
         relay.scale("deliverypool", 0)?;
         relay.wait_for_replicas("deliverypool", 0)?;
         traffic.wait_for_acks(40)?;
-        // The relay that comes again has another address: a client that went on would wait at the old one for ever.
+        // The reinstalled relay has a new address, so a running client would hang on the old one.
         traffic.stop();
         let before = retained_objects(&relay)?;
         let start = Instant::now();
@@ -63,7 +64,7 @@ fn reinstall_adopts_retained_objects_and_queued_mail() {
     });
 }
 
-/// A queue of one node, whose volume goes with it, and nobody at its edge.
+/// A single-node queue without edges, whose volume is deleted with the pool.
 pub const EPHEMERAL_QUEUE: &str = "
 apiVersion: v1
 kind: Namespace
@@ -88,7 +89,7 @@ spec:
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn empty_queue_is_deleted_even_after_its_cluster() {
     crate::in_namespace("brief", |cluster| {
-        // For its operator.
+        // Ensures that the operator is installed.
         Relay::ready(cluster)?;
         cluster.apply(EPHEMERAL_QUEUE)?;
         let ours = |arguments: &[&str]| {
@@ -108,7 +109,7 @@ fn empty_queue_is_deleted_even_after_its_cluster() {
     });
 }
 
-/// An edge in front of it, and a domain whose mail nobody delivers.
+/// An edge pool for `EPHEMERAL_QUEUE`, and a domain whose mail is never delivered.
 pub const EDGE_AND_DOMAIN: &str = "
 apiVersion: postroad.dev/v1alpha1
 kind: EdgePool
@@ -164,7 +165,7 @@ fn non_empty_queue_is_deleted_only_when_forced() {
             })
         };
         wait_for_message("no delivery node sends them")?;
-        // One that has ended may be listed for a moment.
+        // A terminated pod may still be listed briefly.
         let running = "--field-selector=status.phase=Running";
         let edges = [
             "get",
@@ -194,7 +195,8 @@ fn non_empty_queue_is_deleted_only_when_forced() {
     });
 }
 
-/// Names and uids of what outlives a release; leaves of nodes go and come with them.
+/// Returns the names and UIDs of the objects that outlive a release. Node certificates are
+/// excluded, because they are deleted with their nodes.
 fn retained_objects(relay: &Relay<'_>) -> Result<String> {
     let columns = "custom-columns=NAME:.metadata.name,UID:.metadata.uid,TYPE:.type";
     let mut all = String::new();
@@ -206,7 +208,7 @@ fn retained_objects(relay: &Relay<'_>) -> Result<String> {
             _ => true,
         });
         for line in lines {
-            // The columns are as wide as the longest name, which may be one that goes.
+            // Normalize whitespace: column widths depend on names that may disappear.
             let words: Vec<&str> = line.split_whitespace().collect();
             all.push_str(&words.join(" "));
             all.push('\n');

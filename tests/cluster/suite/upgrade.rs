@@ -1,4 +1,4 @@
-//! Other programs and other certificates, while mail passes.
+//! Image upgrades and certificate replacement under load.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -15,11 +15,11 @@ use serde_json::json;
 use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::traffic::Traffic;
 
-/// Each queue node hands its leaderships over before it goes.
+/// Longest allowed gap between 250 replies. Each queue node transfers leadership before it stops.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
-/// A changed certificate is in use so long after its file changed, and a moment for looking.
+/// Time allowed for an edge to serve a changed certificate file, including polling slack.
 const CERTIFICATE_RELOAD_TIMEOUT: Duration = Duration::from_secs(6);
-/// Another name of the same image: to Kubernetes it is another image.
+/// A second tag of the same image, which Kubernetes treats as a different image.
 const NEXT_IMAGE: &str = "ghcr.io/postroad/postroad:next";
 
 #[test]
@@ -75,14 +75,14 @@ fn an_image_of_the_default_repository_is_not_pulled_and_the_condition_says_what_
     });
 }
 
-/// The queue's pods were made first, then those that deliver, then the edges.
+/// Checks that pods were created in order: queue, delivery, edge.
 pub fn check_rollout_order(relay: &Relay<'_>) -> Result<()> {
     let mut before = Vec::new();
     for component in ["queue", "delivery", "edge"] {
         let label = format!("app.kubernetes.io/component={component}");
         let path = "jsonpath={.items[*].metadata.creationTimestamp}";
         let made = relay.kubectl(&["get", "pods", "-l", &label, "-o", path])?;
-        // Of one length and in UTC, so the order of the texts is that of the times.
+        // The timestamps are fixed-width UTC, so they sort as strings.
         let made: Vec<String> = made.split_whitespace().map(Into::into).collect();
         let (last, first) = (before.iter().max(), made.iter().min());
         ensure!(
@@ -151,7 +151,7 @@ fn replaced_certificate_is_served_without_dropping_sessions() {
     });
 }
 
-/// Makes a certificate, puts it into the Secret and gives its text.
+/// Generates a certificate, stores it in the Secret and returns its PEM text.
 fn put_certificate(relay: &Relay<'_>, dir: &Path) -> Result<String> {
     let (certificate, key) = (dir.join("tls.crt"), dir.join("tls.key"));
     let mut make = Command::new("openssl");
@@ -183,7 +183,7 @@ fn put_certificate(relay: &Relay<'_>, dir: &Path) -> Result<String> {
     Ok(fs::read_to_string(certificate)?)
 }
 
-/// Where the kubelet keeps a pod's copy of the certificate.
+/// Returns the path of the kubelet's copy of the pod's certificate.
 fn mounted_certificate_path(relay: &Relay<'_>, pod: &str) -> Result<PathBuf> {
     let uid = relay.field(&format!("pod/{pod}"), "{.metadata.uid}")?;
     let pods = relay.cluster.dir.join("kubelet/pods");
@@ -204,7 +204,7 @@ fn starttls(edge: SocketAddr) -> Command {
     command
 }
 
-/// The certificate that a handshake shows.
+/// Returns the certificate that the edge presents in a TLS handshake.
 fn served_certificate(edge: SocketAddr) -> Result<String> {
     let output = run(starttls(edge).stdin(Stdio::null()))?;
     let begin = output.find("-----BEGIN CERTIFICATE-----");
@@ -213,7 +213,7 @@ fn served_certificate(edge: SocketAddr) -> Result<String> {
     Ok(format!("{}-----END CERTIFICATE-----", &output[begin..end]))
 }
 
-/// A session under TLS that stays open.
+/// A long-lived SMTP session over TLS.
 struct TlsSession {
     openssl: Child,
     read: BufReader<std::process::ChildStdout>,
@@ -240,7 +240,7 @@ impl TlsSession {
     fn command(&mut self, line: &str) -> Result<String> {
         let input = self.openssl.stdin.as_mut().context("it is piped")?;
         input.write_all(format!("{line}\r\n").as_bytes())?;
-        // What openssl read for itself before may stand before the answer.
+        // Skip leftover lines of openssl's own SMTP dialogue.
         loop {
             let mut line = String::new();
             ensure!(self.read.read_line(&mut line)? > 3, "the session ended");
@@ -253,7 +253,7 @@ impl TlsSession {
 
 impl Drop for TlsSession {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may have exited already.
         let _ = self.openssl.kill();
         let _ = self.openssl.wait();
     }

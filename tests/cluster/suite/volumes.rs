@@ -1,4 +1,4 @@
-//! A small relay of its own: Helm's `--wait`, and the advice for a volume that cannot grow.
+//! Tests Helm's `--wait` and the advice for a volume that cannot grow, on a separate small relay.
 
 use std::fs;
 use std::os::unix::fs::chown;
@@ -12,10 +12,10 @@ use crate::relay::{Relay, SHORT_TIMEOUT};
 
 const NAMESPACE: &str = "volumes";
 const POOL: &str = "queuepool/postroad";
-/// The image's user.
+/// The image's UID.
 const USER: u32 = 65532;
 
-/// Volumes of 2Gi and 3Gi that nothing can expand. Returns their storage class.
+/// Creates non-expandable volumes of 2Gi and 3Gi, and returns their storage class.
 fn fixed_volumes(cluster: &Kubernetes) -> Result<String> {
     let class = format!("fixed-{}", std::process::id());
     for size in [2, 3] {
@@ -52,10 +52,11 @@ fn wait_for(cluster: &Kubernetes, reason: &str) -> Result<()> {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn helm_waits_for_the_pods_and_the_advice_for_a_fixed_volume_works() {
     crate::in_namespace(NAMESPACE, |cluster| {
-        // For its operator.
+        // Ensures that the operator is installed.
         Relay::ready(cluster)?;
         let class = fixed_volumes(cluster)?;
-        // The second round changes only the RelayCluster, so the pool's generation does not show it.
+        // The second round changes only the RelayCluster, so the pool's generation does not show
+        // it.
         for round in ["install", "upgrade"] {
             cluster.shell(&format!(
                 "helm upgrade --install small charts/postroad-cluster -n {NAMESPACE} --create-namespace --wait \

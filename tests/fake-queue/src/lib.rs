@@ -1,5 +1,5 @@
-//! A queue node for the tests of those who talk to one: gRPC over mutual TLS on loopback, as the real one has it. What it answers is
-//! the test's to say.
+//! A fake queue node for testing queue clients. Like the real node, it serves gRPC over mutual TLS,
+//! on loopback. The test scripts its responses.
 
 mod records;
 
@@ -24,23 +24,24 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// What a stream gives.
+/// A gRPC response stream.
 pub type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// What becomes of one request.
+/// How the fake node handles one request.
 #[derive(Clone, Copy, Debug)]
 pub enum Reaction<T> {
-    /// This is the answer.
+    /// Respond with this value.
     Answer(T),
-    /// There is no answer, ever.
+    /// Never respond.
     Nothing,
-    /// The stream ends with an error, this request unanswered.
+    /// End the stream with an error, without responding.
     AbortStream,
 }
 
-/// What a node does. A test writes what it needs; the rest refuses.
+/// The behaviour of a fake node. A test implements the methods it needs; the defaults fail.
 pub trait Script: Send + Sync + 'static {
-    /// One request of an edge. Several are asked at once, and each is answered when it is ready.
+    /// Handles an append request from an edge. Requests run concurrently and may complete out of
+    /// order.
     fn append(
         &self,
         _: append_request::What,
@@ -48,12 +49,12 @@ pub trait Script: Send + Sync + 'static {
         std::future::ready(Reaction::AbortStream)
     }
 
-    /// One result of a delivery node, in order.
+    /// Handles a settle request from a delivery node. Requests are handled in order.
     fn settle(&self, _: SettleRequest) -> Reaction<SettleAnswer> {
         Reaction::AbortStream
     }
 
-    /// A whole Lease stream.
+    /// Handles an entire Lease stream.
     fn lease(
         &self,
         _: Streaming<LeaseFrame>,
@@ -61,59 +62,59 @@ pub trait Script: Send + Sync + 'static {
         std::future::ready(Err(Status::unimplemented("this test leases nothing")))
     }
 
-    /// A part of a body.
+    /// Returns part of a message body.
     ///
     /// # Errors
-    /// The script's.
+    /// Defined by the script.
     fn fetch(&self, _: FetchRequest) -> Result<FetchResponse, Status> {
         Err(Status::unimplemented("this test fetches nothing"))
     }
 
-    /// Recipients for a smart host with a limit.
+    /// Reserves recipient quota for a rate-limited smart host.
     ///
     /// # Errors
-    /// The script's.
+    /// Defined by the script.
     fn reserve(&self, _: ReserveRecipientsRequest) -> Result<ReserveRecipientsResponse, Status> {
         Err(Status::unimplemented("this test counts no recipients"))
     }
 
-    /// Records by their keys.
+    /// Looks up records by key.
     ///
     /// # Errors
-    /// The script's.
+    /// Defined by the script.
     fn get_records(&self, _: GetRecordsRequest) -> Result<GetRecordsResponse, Status> {
         Err(Status::unimplemented("this test keeps no records"))
     }
 
-    /// One batch of records.
+    /// Writes a batch of records.
     ///
     /// # Errors
-    /// The script's.
+    /// Defined by the script.
     fn write_records(&self, _: WriteRecordsRequest) -> Result<WriteRecordsResponse, Status> {
         Err(Status::unimplemented("this test keeps no records"))
     }
 }
 
-/// A node that runs until the runtime ends.
+/// A fake queue node that runs until the runtime shuts down.
 #[derive(Debug)]
 pub struct FakeQueue {
-    /// Where it listens.
+    /// The listen address.
     pub address: String,
-    /// What it tells of itself and others.
+    /// Publishes the cluster topology to clients.
     pub topology: watch::Sender<Topology>,
 }
 
-/// A port on loopback, and its address.
+/// Binds a loopback port and returns the listener and its address.
 ///
 /// # Panics
-/// When there is none.
+/// Panics if no port is available.
 pub async fn listen() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("it is bound").to_string();
     (listener, address)
 }
 
-/// One node that leads all shards.
+/// Returns a topology in which one node leads all shards.
 pub fn single_node_topology(address: &str, shards: u32) -> Topology {
     let leader = |group| GroupLeader {
         group,
@@ -129,13 +130,13 @@ pub fn single_node_topology(address: &str, shards: u32) -> Topology {
             node: 1,
             client_address: address.to_owned(),
         }],
-        // No time: then none is compared with the clock.
+        // Leave the time unset, so that clients do not compare it with their clock.
         ..Topology::default()
     }
 }
 
 impl FakeQueue {
-    /// Starts a node; `topology` gets its address.
+    /// Starts a node. `topology` is called with the node's address.
     pub async fn start(
         tls: Arc<NodeTls>,
         topology: impl FnOnce(&str) -> Topology,
@@ -145,7 +146,7 @@ impl FakeQueue {
         FakeQueue::start_on(listener, address, tls, topology, script)
     }
 
-    /// The same where the port is known before.
+    /// Like `start`, on a listener that is already bound.
     pub fn start_on(
         listener: TcpListener,
         address: String,
@@ -171,7 +172,7 @@ struct Service<S> {
     topology: watch::Receiver<Topology>,
 }
 
-/// The test ends the stream.
+/// Returns the error with which a script aborts a stream.
 fn aborted_status() -> Status {
     Status::aborted("the test breaks the stream")
 }
@@ -280,14 +281,14 @@ impl<S: Script> Queue for Service<S> {
     }
 }
 
-/// An answer with this outcome.
+/// Returns an append response with `outcome`.
 pub fn append_answer(outcome: AppendOutcome) -> AppendAnswer {
     let mut answer = AppendAnswer::default();
     answer.set_outcome(outcome);
     answer
 }
 
-/// An answer with this outcome.
+/// Returns a settle response with `outcome`.
 pub fn settle_answer(outcome: proto::v1::SettleOutcome) -> SettleAnswer {
     let mut answer = SettleAnswer::default();
     answer.set_outcome(outcome);

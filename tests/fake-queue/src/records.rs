@@ -1,4 +1,4 @@
-//! The Records service: reads and writes go to the script, and every watch sees no key.
+//! The fake Records service. Reads and writes go to the script; watches see no keys.
 
 use std::sync::Arc;
 

@@ -1,13 +1,14 @@
-//! Messages that travel and are fsynced together: the length of the rest, then each message after its own length.
+//! A batch of messages that are sent and fsynced together. Encoded as the payload length followed
+//! by length-prefixed messages.
 
 use crate::smtp::Message;
 
-/// More than `bench` has sessions.
+/// Maximum messages per batch. Exceeds the number of sessions that `bench` opens.
 pub const MESSAGES_MAX: usize = 1024;
-/// Octets of a length.
+/// Size of a length prefix, in bytes.
 const LENGTH_BYTES: usize = size_of::<u64>();
 
-/// One buffer, used again for each batch.
+/// An encoded batch. The buffer is reused between batches.
 #[derive(Default)]
 pub struct Batch {
     buffer: Vec<u8>,
@@ -29,12 +30,12 @@ impl Batch {
         self.end = self.buffer.len();
     }
 
-    /// Where the first octets of a batch are read to.
+    /// Returns the buffer into which to read the batch's length prefix.
     pub fn head(&mut self) -> &mut [u8] {
         &mut self.grown_to(LENGTH_BYTES)[..]
     }
 
-    /// Where the others are read to, after [`Batch::head`].
+    /// Returns the buffer into which to read the payload, once [`Batch::head`] is filled.
     pub fn rest(&mut self) -> &mut [u8] {
         let rest = length(&self.buffer).map_or(0, |(length, _)| length);
         &mut self.grown_to(LENGTH_BYTES + rest)[LENGTH_BYTES..]

@@ -1,4 +1,4 @@
-//! The three copies. Each is one thread that blocks, so no thread wakes another.
+//! The three replicas. Each is a single blocking thread, so there are no cross-thread wake-ups.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use crate::batch::Batch;
 
-/// The log is written beforehand and overwritten in a circle, so an fsync changes no metadata.
+/// Size of the log. It is preallocated and overwritten as a ring, so fsync changes no metadata.
 const LOG_BYTES: u64 = 64 << 20;
-/// Each batch begins on a page of its own, so that no fsynced page is written again.
+/// Batches are page-aligned, so that an fsynced page is not rewritten.
 const PAGE: u64 = 4096;
-/// The other processes listen after this long at most.
+/// Timeout for the other processes to start listening.
 const START_LIMIT: Duration = Duration::from_secs(30);
 
 pub struct Log {
@@ -41,7 +41,7 @@ impl Log {
     }
 }
 
-/// Answers the edge when its own copy and the first follower's are fsynced.
+/// Runs the leader, which acknowledges a batch once it and the first follower have fsynced it.
 pub fn lead(listen: &str, file: &str, followers: [&str; 2], delivery: &str) -> io::Result<()> {
     let (mut log, mut batch) = (Log::create(file)?, Batch::default());
     let (mut first, mut second) = (connect(followers[0])?, connect(followers[1])?);
@@ -55,7 +55,7 @@ pub fn lead(listen: &str, file: &str, followers: [&str; 2], delivery: &str) -> i
         first.read_exact(&mut [0])?;
         edge.write_all(&[1])?;
         delivery.write_all(batch.as_bytes())?;
-        // It may be one batch behind.
+        // The second follower may lag by one batch.
         if std::mem::replace(&mut second_ack_pending, true) {
             second.read_exact(&mut [0])?;
         }

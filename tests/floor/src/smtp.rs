@@ -1,4 +1,5 @@
-//! Just enough SMTP for `smtp-source` and `smtp-sink`. Content stays as it is on the wire, with its final dot.
+//! Just enough SMTP for `smtp-source` and `smtp-sink`. Content stays as it is on the wire, with its
+//! final dot.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,9 +8,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-/// One read takes a whole message of `bench`.
+/// Read buffer size. Fits a whole `bench` message.
 const READ_BYTES: usize = 16 << 10;
-/// To the next hop, at once.
+/// Maximum concurrent connections to the next hop.
 const CONNECTIONS_MAX: usize = 20;
 const ENVELOPE: &[u8] =
     b"MAIL FROM:<sender@origin.test>\r\nRCPT TO:<someone@example.com>\r\nDATA\r\n";
@@ -28,7 +29,7 @@ pub async fn serve(listen: &str, to: mpsc::UnboundedSender<Message>) -> io::Resu
     }
 }
 
-/// The client must wait for each reply.
+/// Serves one SMTP session, without pipelining.
 async fn session(mut client: TcpStream, to: mpsc::UnboundedSender<Message>) -> io::Result<()> {
     client.set_nodelay(true)?;
     client.write_all(b"220 floor\r\n").await?;
@@ -50,7 +51,7 @@ async fn session(mut client: TcpStream, to: mpsc::UnboundedSender<Message>) -> i
     }
 }
 
-/// Connections to one server, which are kept.
+/// A pool of persistent connections to one server.
 #[derive(Clone)]
 pub struct NextHop(Arc<Pool>);
 
@@ -69,7 +70,8 @@ impl NextHop {
         }))
     }
 
-    /// A message that cannot be sent is lost, and `bench` misses it.
+    /// Sends a message in the background. On failure the message is dropped, and `bench` sees it as
+    /// missing.
     pub fn send(&self, content: Vec<u8>) {
         let pool = self.0.clone();
         tokio::spawn(async move {

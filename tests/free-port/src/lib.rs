@@ -1,4 +1,5 @@
-//! Ports for the programs that tests start, which bind them themselves, a moment later.
+//! Allocates ports for programs that tests start. The program binds the port itself shortly
+//! afterwards.
 
 use std::io::{Error, ErrorKind, Result};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
@@ -6,13 +7,14 @@ use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Below those that Linux gives to outgoing connections (32768 and up): none of them takes the port before the program does,
-/// and a program that was killed finds it free again. `postroad up` draws the ports of its queue above these.
+/// Below Linux's ephemeral range (32768 and up), so that no outgoing connection takes a port before
+/// a program binds it or while the program restarts. `postroad up` picks its queue ports above this
+/// range.
 const PORTS: Range<u16> = 12_000..20_000;
-/// Draws before it is an error that there is none.
+/// Number of random ports to try before failing.
 const MAX_ATTEMPTS: usize = 200;
 
-/// A port of 127.0.0.1 that is free, and that no other running test was given.
+/// Returns a free port on 127.0.0.1 that no other running test has reserved.
 pub fn free_port() -> Result<u16> {
     free_port_on(&[IpAddr::V4(Ipv4Addr::LOCALHOST)])
 }

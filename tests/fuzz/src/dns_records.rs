@@ -13,7 +13,7 @@ const MESSAGE: &[u8] = b"From: ann@mail.shop.example\r\n\r\nhello\r\n";
 /// DNS queries for one message: about 120 for each of two SPF checks at their limits, and the rest.
 const QUERIES_MAX: usize = 300;
 
-/// Two lines: the SPF records of `shop.example` and of `other.example`.
+/// Fuzzes SPF. The input is two lines: the records of `shop.example` and `other.example`.
 pub fn spf(input: &[u8]) -> bool {
     let (own, other) = split_line(input);
     let results = verify(&[("shop.example", own), ("other.example", other)], MESSAGE);
@@ -21,7 +21,8 @@ pub fn spf(input: &[u8]) -> bool {
     results.spf().outcome == Outcome::Pass
 }
 
-/// One line with the key record of `s._domainkey.shop.example`, then a message.
+/// Fuzzes DKIM. The input is one line with the key record of `s._domainkey.shop.example`, then a
+/// message.
 pub fn dkim(input: &[u8]) -> bool {
     let (record, message) = split_line(input);
     if let Ok(key) = verify::dkim::Key::parse(record) {
@@ -32,7 +33,7 @@ pub fn dkim(input: &[u8]) -> bool {
     results.dkim_outcome() == Outcome::Pass
 }
 
-/// One line with the DMARC record of `shop.example`, then a message.
+/// Fuzzes DMARC. The input is one line with the record of `shop.example`, then a message.
 pub fn dmarc(input: &[u8]) -> bool {
     let (record, message) = split_line(input);
     if let Ok(parsed) = verify::dmarc::Record::parse(record) {
@@ -76,7 +77,8 @@ fn verify(records: &[(&str, &[u8])], message: &[u8]) -> Results {
             .for_each(|piece| verification.body(piece));
         verification.finish().await
     });
-    // A lookup that panics in its task becomes a temporary error, and this DNS has no others.
+    // A panic in a lookup task becomes a temporary error. The scripted DNS causes no other
+    // temporary errors.
     let outcomes = [results.spf().outcome, results.helo.outcome].into_iter();
     let mut outcomes = outcomes
         .chain(results.dkim.iter().map(|one| one.outcome))

@@ -1,6 +1,7 @@
 //! Files with private keys and certificates.
 
-/// Reads the input as a key, a certificate chain and a sealing key, and hides keys in it.
+/// Parses the input as a private key, a certificate chain and a sealing key, and redacts keys in
+/// it.
 pub fn keys(input: &[u8]) -> bool {
     // PKCS#8 wraps a key in a few more bytes, and repeats the curve of a SEC 1 key.
     let bytes_max = 2 * input.len() + 64;

@@ -42,13 +42,13 @@ pub const TARGETS: [(&str, Check); 13] = [
     ("spf", spf),
 ];
 
-/// Takes the first byte of an input as eight switches for the configuration.
+/// Splits off the first input byte as eight config flags.
 fn split_flags(input: &[u8]) -> ([bool; 8], &[u8]) {
     let (first, rest) = input.split_first().unwrap_or((&0, &[]));
     (std::array::from_fn(|bit| (first >> bit) & 1 == 1), rest)
 }
 
-/// A size of network packets that varies with the input, so that they end anywhere.
+/// Returns a packet size derived from the input, so that packet boundaries vary.
 fn packet_bytes(input: &[u8]) -> usize {
     1 + input.len() / 64 + input.len() % 61
 }

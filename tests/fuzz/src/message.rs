@@ -1,4 +1,4 @@
-//! Addresses, headers, MIME conversion and reports.
+//! Fuzz checks for addresses, headers, MIME conversion, bounces and complaints.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use mime::{Analyzer, NextHopSupport, Rewriter};
 use crate::report_parser::{self, Report};
 use crate::{packet_bytes, split_flags};
 
-/// An address is short, has no control character, and parses again as it is printed.
+/// Checks that a parsed address is bounded, has no control characters and round-trips.
 pub fn address(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);
     for detail in [AddressDetail::Domain, AddressDetail::None] {
@@ -71,7 +71,7 @@ pub fn header(input: &[u8]) -> bool {
     summary.from.is_some()
 }
 
-/// A conversion stays within its bound, and does not depend on the pieces that the message comes in.
+/// Checks that MIME conversion output is bounded and independent of how the input is chunked.
 pub fn mime(input: &[u8]) -> bool {
     let ([eight_bit, utf8_header, ..], message) = split_flags(input);
     let convert = |piece_bytes: usize| {
@@ -103,7 +103,7 @@ pub fn mime(input: &[u8]) -> bool {
     true
 }
 
-/// What a bounce or a complaint puts into events is short and has no control character.
+/// Checks that text extracted from a bounce or complaint is bounded and has no control characters.
 pub fn report(input: &[u8]) -> bool {
     const ADDRESSES_MAX: usize = 500;
     const TEXT_BYTES_MAX: usize = 512;

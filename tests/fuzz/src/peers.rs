@@ -1,4 +1,4 @@
-//! What proxies, milters and both sides of a login send.
+//! Fuzz checks for PROXY headers, milter responses and both sides of SASL.
 
 use std::sync::LazyLock;
 
@@ -13,12 +13,13 @@ use sasl::{Mechanism, Verifier};
 use crate::packet_bytes;
 use crate::proxy_header::Parser;
 
-/// Of the password `pencil` with one iteration, which keeps logins cheap.
+/// SCRAM verifier for the password `pencil`. One iteration keeps logins cheap.
 pub(crate) static VERIFIER: LazyLock<Verifier> = LazyLock::new(|| {
     "SCRAM-SHA-256$1:c2FsdA==$Otk5kdnAo/6UDUcm0KaO+uESed84FVLF7Qg4N9v1MRA=:Uc4DDcQRN5WJ44eNiyKPEO+MJvVo84Ucr4WI9nixz60=".parse().expect("it is a verifier")
 });
 
-/// A PROXY header ends at the same byte in any packets, within the length that its format allows.
+/// Checks that PROXY header parsing is independent of packet boundaries and stays within the
+/// format's maximum length.
 pub fn proxy(input: &[u8]) -> bool {
     let parse = |packet_bytes: usize| {
         let (mut parser, mut total) = (Parser::default(), 0);
@@ -41,7 +42,7 @@ pub fn proxy(input: &[u8]) -> bool {
     matches!(parsed, Some(Ok(_)))
 }
 
-/// Each line is one message of a login. All mechanisms hear them, as a server and as a client.
+/// Feeds each input line as a SASL message to every mechanism, as both server and client.
 pub fn sasl(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);
     assert!(sasl::line::decode(&text).is_none_or(|bytes| bytes.len() <= input.len()));
@@ -81,7 +82,7 @@ fn serve_login<'a>(mechanism: Mechanism, responses: impl Iterator<Item = &'a [u8
                     server.refused()
                 }
                 Login::Token { .. } => server.refused(),
-                // Without a proof the exchange must refuse by itself.
+                // Without a proof, the exchange must reject even if the caller accepts.
                 Login::Proven { proven: None, .. } => {
                     assert_eq!(server.accepted(), Step::Refused);
                     Step::Refused
@@ -97,7 +98,8 @@ fn serve_login<'a>(mechanism: Mechanism, responses: impl Iterator<Item = &'a [u8
     false
 }
 
-/// The input is what a milter sends. Its changes and its reply are bounded, and have no bare CR or LF.
+/// Feeds the input as milter responses. Checks that the resulting changes and reply are bounded and
+/// have no bare CR or LF.
 pub fn milter(input: &[u8]) -> bool {
     const CONTENT: &[u8] = b"From: ann@shop.example\r\nSubject: two\r\n\tlines\r\n\r\nhello\r\n";
     const BODY_BYTES_MAX: u64 = 4096;
@@ -158,7 +160,7 @@ pub fn milter(input: &[u8]) -> bool {
     true
 }
 
-/// Every CR and every LF is part of a CRLF.
+/// Returns whether every CR and LF is part of a CRLF.
 pub(crate) fn has_only_crlf(text: &[u8]) -> bool {
     let line_ends = text.windows(2).filter(|two| two == b"\r\n").count();
     text.iter()

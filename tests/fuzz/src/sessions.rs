@@ -1,4 +1,5 @@
-//! Both sides of an SMTP session. The input is a byte of switches and then what the peer sends.
+//! Fuzz checks for both sides of an SMTP session. The input is one byte of flags, then the peer's
+//! data.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -14,7 +15,7 @@ use smtp::{client, server};
 use crate::peers::{VERIFIER, has_only_crlf};
 use crate::{packet_bytes, split_flags};
 
-/// Either whole lines, as a peer that waits for answers sends them, or arbitrary packets.
+/// Splits the input into lines, as a non-pipelining peer sends them, or into arbitrary packets.
 fn packets(input: &[u8], by_line: bool) -> impl Iterator<Item = Bytes> {
     let packets: Vec<&[u8]> = if by_line {
         input.split_inclusive(|byte| *byte == b'\n').collect()
@@ -24,7 +25,8 @@ fn packets(input: &[u8], by_line: bool) -> impl Iterator<Item = Bytes> {
     packets.into_iter().map(Bytes::copy_from_slice)
 }
 
-/// Replies and content are bounded and have no bare CR or LF, and a commit has the size that came.
+/// Checks that replies and content are bounded and have no bare CR or LF, and that a commit's size
+/// matches the content received.
 pub fn smtp_server(input: &[u8]) -> bool {
     use server::{Answer, Output, Question};
     const MESSAGE_BYTES_MAX: u64 = 4096;
@@ -76,7 +78,7 @@ pub fn smtp_server(input: &[u8]) -> bool {
             },
             Output::Close => break,
         }
-        // The reply to EHLO is the longest for the shortest command.
+        // EHLO has the highest ratio of reply size to command size.
         assert!(replies.len() <= 64 * input.len() + 4096);
         assert!(content.len() as u64 <= MESSAGE_BYTES_MAX);
     }
@@ -147,7 +149,7 @@ pub fn smtp_client(input: &[u8]) -> bool {
         // SCRAM repeats the server's nonce.
         assert!(written <= input.len() + 2048);
     }
-    // The session may have ended while the last question was open.
+    // The session may have closed before the last transaction started.
     assert!(done == sent || done + 1 == sent);
     is_delivered
 }

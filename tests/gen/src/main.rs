@@ -1,6 +1,6 @@
-//! Writes every generated file of the tree; with `--check` it only compares and names what is stale.
+//! Writes all generated files. With `--check`, only lists the stale ones.
 //!
-//! Generated code is committed, so that building an image needs neither protoc nor this program.
+//! Generated code is committed, so building an image needs neither protoc nor this program.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ mod reference;
 #[path = "../../../operator/src/rbac.rs"]
 mod rbac;
 
-/// One file that this program owns: where it stands in the tree, and what has to be in it.
+/// A generated file: its path in the repository and its expected content.
 struct GeneratedFile {
     path: PathBuf,
     text: String,
@@ -35,7 +35,7 @@ fn main() -> Result<()> {
     files.extend(reference::pages(root)?);
     for file in files {
         let path = root.join(&file.path);
-        // A file that cannot be read is a stale one: it is written, or named.
+        // An unreadable file counts as stale.
         if fs::read_to_string(&path).is_ok_and(|found| found == file.text) {
             continue;
         }
@@ -57,7 +57,7 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// The messages and services of `proto/postroad/v1/*.proto` as Rust.
+/// Generates Rust code for the messages and services of `proto/postroad/v1/*.proto`.
 fn wire_types(root: &Path) -> Result<Vec<GeneratedFile>> {
     let include = root.join("proto");
     let folder = include.join("postroad/v1");
@@ -68,13 +68,13 @@ fn wire_types(root: &Path) -> Result<Vec<GeneratedFile>> {
             sources.push(path);
         }
     }
-    // The folder's order is the file system's; the output must not depend on it.
+    // Sort, so that the output does not depend on directory order.
     sources.sort();
     let descriptors = protox::compile(&sources, [&include]).context("compile the .proto files")?;
 
     let out = tempfile::tempdir().context("a folder for the generator's output")?;
     tonic_prost_build::configure()
-        // Bodies are taken out of a frame without a copy.
+        // Use `Bytes`, so that bodies are sliced from a frame without copying.
         .bytes(".")
         .emit_rerun_if_changed(false)
         .out_dir(out.path())
@@ -94,7 +94,7 @@ fn wire_types(root: &Path) -> Result<Vec<GeneratedFile>> {
     Ok(files)
 }
 
-/// The custom resources as the API server is told of them, and what the operator may do there.
+/// Generates the CRDs and the operator's RBAC rules.
 fn definitions() -> Result<Vec<GeneratedFile>> {
     let folder = Path::new("charts/postroad");
     let mut files = vec![GeneratedFile {
@@ -103,7 +103,7 @@ fn definitions() -> Result<Vec<GeneratedFile>> {
     }];
     for crd in resource::crds() {
         let yaml = serde_saphyr::to_string(&crd).context("write a definition as YAML")?;
-        // Helm reads what stands in `templates` as its own language: braces in a text would be a program.
+        // Helm would interpret double braces in a description as a template action.
         anyhow::ensure!(
             !yaml.contains("{{"),
             "{}: {{{{ in a text",

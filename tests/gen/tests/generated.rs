@@ -1,4 +1,4 @@
-//! The generated files in the tree are what `gen` writes today.
+//! Checks that the committed generated files are up to date.
 
 use std::process::Command;
 

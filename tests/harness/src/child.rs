@@ -1,4 +1,4 @@
-//! Processes that a test or measurement starts: ended when their handle goes, and asked what CPU time they used.
+//! Child processes for tests and benchmarks. They stop on drop, and their CPU time can be measured.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// A process that is asked to end has this long before it is killed.
+/// Time between SIGTERM and SIGKILL.
 const GRACE_PERIOD: Duration = Duration::from_secs(15);
-/// Between two looks at whether a process has ended.
+/// Poll interval while waiting for a process to exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A process of ours. Dropped, it is asked to end, and killed if it does not.
+/// A child process. On drop it gets SIGTERM, then SIGKILL if it does not exit.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
@@ -23,11 +23,11 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts it, in a process group of its own: a Ctrl-C on the terminal then ends only the parent, which ends the
-    /// others in order.
+    /// Starts a process in its own process group, so that Ctrl-C reaches only the parent, which
+    /// then stops its children in order.
     ///
     /// # Errors
-    /// The system's, with the program's name.
+    /// Fails if the process cannot be spawned.
     pub fn start(name: &str, command: &mut Command) -> Result<Process> {
         let child = command
             .process_group(0)
@@ -39,28 +39,28 @@ impl Process {
         })
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// The handle of std, for its pipes.
+    /// Returns the underlying `Child`, for access to its pipes.
     pub fn child(&mut self) -> &mut Child {
         &mut self.child
     }
 
-    /// How it ended, if it did.
+    /// Returns the exit status, if the process has exited.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the status cannot be queried.
     pub fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
         Ok(self.child.try_wait()?)
     }
 
-    /// Waits until it ends by itself.
+    /// Waits for the process to exit.
     ///
     /// # Errors
-    /// When it does not within `limit`, or `keep_waiting` says no.
+    /// Fails if `limit` elapses or `keep_waiting` returns `false`.
     pub fn wait(&mut self, limit: Duration, keep_waiting: impl Fn() -> bool) -> Result<ExitStatus> {
         let until = Instant::now() + limit;
         loop {
@@ -80,15 +80,15 @@ impl Process {
     /// Sends a signal.
     pub fn signal(&self, signal: Signal) {
         if let Some(pid) = Pid::from_raw(self.child.id().cast_signed()) {
-            // It may have ended by itself a moment ago.
+            // The process may have just exited.
             let _ = kill_process(pid, signal);
         }
     }
 
-    /// Asks it to end and waits for it.
+    /// Sends SIGTERM and waits for the process to exit.
     ///
     /// # Errors
-    /// When it had to be killed.
+    /// Fails if the process had to be killed.
     pub fn stop(&mut self) -> Result<ExitStatus> {
         if let Some(status) = self.child.try_wait()? {
             return Ok(status);
@@ -113,10 +113,10 @@ impl Drop for Process {
     }
 }
 
-/// Runs a tool to its end and gives what it wrote to standard output.
+/// Runs a command to completion and returns its stdout.
 ///
 /// # Errors
-/// When it cannot be started or fails; the text has what it wrote to standard error.
+/// Fails if the command cannot start or exits unsuccessfully. The error includes its output.
 pub fn run(command: &mut Command) -> Result<String> {
     let shown = format!("{command:?}");
     let output = command
@@ -132,7 +132,8 @@ pub fn run(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// True when the program is found on PATH or in the folders of system programs, which a user's PATH often lacks.
+/// True when the program is found on PATH or in the folders of system programs, which a user's PATH
+/// often lacks.
 pub fn exists(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let system = ["/usr/sbin", "/sbin"].map(Into::into);
@@ -141,8 +142,8 @@ pub fn exists(program: &str) -> bool {
         .any(|dir: std::path::PathBuf| dir.join(OsStr::new(program)).is_file())
 }
 
-/// CPU time, user and system, of these processes, of all that descend from them, and of their descendants that ended.
-/// Linux tells it in ticks, usually of 10 ms.
+/// Returns the user and system CPU time of these processes and all their descendants, including
+/// exited ones. Linux reports it in ticks, usually of 10 ms.
 pub fn cpu(roots: &[u32]) -> Duration {
     let stats: HashMap<u32, Stat> = fs::read_dir("/proc")
         .into_iter()
@@ -152,7 +153,7 @@ pub fn cpu(roots: &[u32]) -> Duration {
         .filter_map(|pid| Some((pid, stat(pid)?)))
         .collect();
     let ours = |mut pid: u32| {
-        // The tree has no cycles, but it is read while it changes.
+        // Bound the walk, because the process tree may change while it is read.
         for _ in 0..64 {
             if roots.contains(&pid) {
                 return true;
@@ -190,10 +191,11 @@ struct Stat {
 
 fn stat(pid: u32) -> Option<Stat> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name in parentheses may contain anything; numbers follow the last one.
+    // The command name may contain any character, so split at the last parenthesis.
     let (_, numbers) = text.rsplit_once(") ")?;
     let numbers: Vec<&str> = numbers.split(' ').collect();
-    // proc(5) counts from 1 and from the pid; `state`, its third field, is our first.
+    // proc(5) numbers fields from 1, starting at the pid. Its third field, `state`, is index 0
+    // here.
     let field = |number: usize| numbers.get(number - 3)?.parse::<u64>().ok();
     Some(Stat {
         parent: u32::try_from(field(4)?).ok()?,

@@ -10,7 +10,8 @@ pub fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("clients")
 }
 
-/// Where the clients of a language are with their libraries, which are fetched the first time. `None`: somebody leaves them out.
+/// Returns the directory of a language's clients, fetching their libraries on first use. Returns
+/// `None` if `POSTROAD_SKIP_CLIENTS` names the language.
 pub fn fetch(language: &str) -> Result<Option<PathBuf>> {
     let skipped = std::env::var("POSTROAD_SKIP_CLIENTS").unwrap_or_default();
     if skipped.split_whitespace().any(|one| one == language) {

@@ -1,4 +1,4 @@
-//! A delivery node of a test: leases everything, and settles all of it as delivered.
+//! A fake delivery node that leases every queue item and settles it as delivered.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -11,26 +11,28 @@ use proto::v1::{self, LeaseEvent, lease_event, lease_request};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Nothing settled for this long: something is wrong. A disk that takes no write for ten seconds, and the election after it, are not.
+/// Fail if nothing is settled for this long. Allows for a ten-second disk stall and the following
+/// election.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// No event for this long: whoever led leads no more, or an answer is lost.
+/// Reopen the lease sessions after this long without an event: the leader has changed or a response
+/// was lost.
 const REOPEN_AFTER: Duration = Duration::from_secs(2);
-/// Leaders are there after this.
+/// Timeout for leaders to be elected.
 const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// More than any test appends.
+/// Flow-control credit that exceeds what any test appends.
 const CREDIT: v1::Credit = v1::Credit {
     items: 10_000,
     bytes: 256 << 20,
     classes: Vec::new(),
 };
 
-/// A request of a Lease stream.
+/// Wraps a payload in a Lease stream request.
 pub fn wrap_lease_request(what: lease_request::What) -> v1::LeaseRequest {
     v1::LeaseRequest { what: Some(what) }
 }
 
-/// A result that ends a message with one recipient.
+/// Returns a `DeliveryStats` result for a message's only recipient.
 pub fn delivered() -> v1::RecipientResult {
     v1::RecipientResult {
         recipient: 0,
@@ -40,20 +42,21 @@ pub fn delivered() -> v1::RecipientResult {
     }
 }
 
-/// What it took to deliver everything.
+/// Statistics of a `deliver_all` run.
 #[derive(Debug)]
 pub struct DeliveryStats {
-    /// Items that were given out, each time counted.
+    /// Number of leases received, including repeats for the same item.
     pub handouts: usize,
-    /// How often lease sessions were opened on all shards: more than once when leaders changed, or a node began again.
+    /// Number of times the lease sessions of all shards were opened. More than one after a leader
+    /// change or node restart.
     pub openings: usize,
 }
 
-/// Leases and settles as delivered, until `expected` items are. Lease sessions are opened again and settles retried, as a
-/// delivery node does.
+/// Leases items and settles them as delivered until `expected` are done. Reopens lease sessions and
+/// retries settles, like a real delivery node.
 ///
 /// # Errors
-/// Nothing came for 30 s, or a body is not as long as its message says.
+/// Fails after 30 s without progress, or if a body's length differs from its message's size.
 pub async fn deliver_all(
     client: &QueueClient,
     shards: u32,
@@ -91,7 +94,7 @@ pub async fn deliver_all(
     Ok(DeliveryStats { handouts, openings })
 }
 
-/// The settle that an event asks for.
+/// Returns the settle request for a handout event, or `None` for other events.
 fn settle_request_for(event: LeaseEvent) -> Result<Option<v1::SettleRequest>> {
     let Some(lease_event::What::Handout(handout)) = event.what else {
         return Ok(None);
@@ -113,7 +116,7 @@ fn settle_request_for(event: LeaseEvent) -> Result<Option<v1::SettleRequest>> {
     }))
 }
 
-/// The item, when it is settled now.
+/// Settles an item and returns its ID, or `None` if the lease was fenced.
 async fn settle(client: QueueClient, request: v1::SettleRequest) -> Option<(Bytes, u32)> {
     let item = request.item.clone()?;
     let outcome = client.settle(request).await;
@@ -132,7 +135,7 @@ struct Leases<'a> {
 
 impl<'a> Leases<'a> {
     fn new(client: &'a QueueClient, shards: u32, done: mpsc::UnboundedSender<LeaseEvent>) -> Self {
-        // Later ones compare greater.
+        // Start with a timestamp, so that later incarnations compare greater.
         let begun = crate::queue::wall_ms().to_be_bytes();
         Leases {
             client,
@@ -144,7 +147,7 @@ impl<'a> Leases<'a> {
         }
     }
 
-    /// Opens all that can be opened, in place of what was.
+    /// Replaces all streams with new ones to the reachable leaders.
     async fn open(&mut self) {
         self.openings += 1;
         self.streams.shutdown().await;
@@ -152,7 +155,7 @@ impl<'a> Leases<'a> {
             return;
         };
         for (address, groups) in view.leaders() {
-            // A node that is not there is asked again.
+            // An unreachable node is retried in the next round.
             let _ = self.open_at(address, groups).await;
         }
     }

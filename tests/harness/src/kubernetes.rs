@@ -1,5 +1,5 @@
-//! The test cluster that `tests/cluster/up` brought up, and the world outside it: a Postfix with mailboxes in a network
-//! namespace of its own, on the same wire as the Kubernetes node.
+//! Access to the test cluster started by `tests/cluster/up`, and to an external mail server: a
+//! Postfix in its own network namespace, on the same link as the Kubernetes node.
 
 use std::ffi::OsString;
 use std::fs;
@@ -16,40 +16,43 @@ use crate::child::run;
 use crate::netns;
 use crate::postfix::{self, Postfix, Setup};
 
-/// Where the world's mail server is (`tests/cluster/lib.sh`); `mx.test` in the cluster's DNS.
+/// Address of the external mail server (see `tests/cluster/lib.sh`). `mx.test` in the cluster's
+/// DNS.
 pub const EXTERNAL_MX_ADDRESS: &str = "172.30.0.9";
-/// This machine as the cluster's pods reach it; `host.test` in the cluster's DNS.
+/// Address at which pods reach the test host. `host.test` in the cluster's DNS.
 pub const HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 30, 255, 1));
-/// The same over IPv6; `host6.test` in the cluster's DNS.
+/// IPv6 address at which pods reach the test host. `host6.test` in the cluster's DNS.
 pub const HOST_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd30, 0x255, 0, 0, 0, 0, 0, 1));
-/// The image that `tests/cluster/run` builds: what the charts ask for.
+/// The charts' default image, built by `tests/cluster/run`.
 pub const IMAGE: &str = concat!("ghcr.io/postroad/postroad:", env!("CARGO_PKG_VERSION"));
-/// Its network namespace.
+/// Network namespace of the external mail server.
 const EXTERNAL_NETNS: &str = "postroad-world";
 /// The user that owns the mailboxes.
 const NOBODY: u32 = 65534;
-/// Bounds of the pause between two checks of a wait. Most checks start kubectl, which takes CPU from what is waited for.
+/// Bounds of the poll interval. Most checks run kubectl, which takes CPU from the system under
+/// test.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Lines of conditions, and of events, that explain a failure: a test may have a thousand domains.
+/// Maximum lines of conditions, and of events, in failure diagnostics. A test may have a thousand
+/// domains.
 const DIAGNOSTIC_LINES_MAX: usize = 80;
 /// Prints each object with its generation, and below it its conditions.
 const CONDITIONS: &str = "go-template={{range .items}}{{.kind}}/{{.metadata.name}}, generation {{.metadata.generation}}\n\
     {{with .status}}{{range .conditions}}  {{.type}}={{.status}} ({{.observedGeneration}}) {{.reason}}: {{.message}}\n{{end}}{{end}}{{end}}";
 
-/// The cluster.
+/// Handle to the test cluster.
 #[derive(Debug)]
 pub struct Kubernetes {
-    /// Everything that the cluster has on the disk.
+    /// The cluster's state directory.
     pub dir: PathBuf,
     programs: PathBuf,
 }
 
 impl Kubernetes {
-    /// The cluster whose directory `POSTROAD_CLUSTER_DIR` names, or the usual one.
+    /// Finds the cluster in `POSTROAD_CLUSTER_DIR` or the default directory.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if no cluster is up.
     pub fn find() -> Result<Kubernetes> {
         let dir = std::env::var_os("POSTROAD_CLUSTER_DIR")
             .map_or_else(|| "/var/tmp/postroad-cluster".into(), PathBuf::from);
@@ -61,17 +64,17 @@ impl Kubernetes {
         })
     }
 
-    /// A program of `tests/cluster`, by name.
+    /// Returns a command for a script in `tests/cluster`.
     pub fn script(&self, name: &str) -> Command {
         let mut command = Command::new(checkout().join("tests/cluster").join(name));
         command.env("POSTROAD_CLUSTER_DIR", &self.dir);
         command
     }
 
-    /// Bash with these lines, as somebody at the checkout would type them: `helm` is Helm 4.
+    /// Runs lines in Bash from the repository root. `helm` is Helm 4.
     ///
     /// # Errors
-    /// When a line fails; the text has what it said.
+    /// Fails if a line fails. The error includes the output.
     pub fn shell(&self, lines: &str) -> Result<String> {
         let names = tempfile::tempdir()?;
         for (name, program) in [("helm", "helm4"), ("kubectl", "kubectl")] {
@@ -84,10 +87,10 @@ impl Kubernetes {
         run(shell.env("PATH", path).current_dir(checkout()))
     }
 
-    /// Gives the image a second name, under which a pod may ask for it.
+    /// Adds a tag to the image on every node.
     ///
     /// # Errors
-    /// What containerd says.
+    /// Fails if `ctr` fails.
     pub fn tag_image(&self, name: &str) -> Result<()> {
         self.images_on_every_node(&["tag", "--force", IMAGE, name])
     }
@@ -95,7 +98,7 @@ impl Kubernetes {
     /// Loads an image archive on every node.
     ///
     /// # Errors
-    /// What containerd says.
+    /// Fails if `ctr` fails.
     pub fn import_image(&self, archive: &Path) -> Result<()> {
         self.images_on_every_node(&["import", &archive.to_string_lossy()])
     }
@@ -123,12 +126,13 @@ impl Kubernetes {
         self.tool("kubectl", arguments)
     }
 
-    /// A program of the cluster's that reads a kubeconfig: `kubectl`, `helm3`, `helm4`.
+    /// Returns a command for `kubectl`, `helm3` or `helm4` with the cluster's kubeconfig.
     pub fn tool(&self, program: &str, arguments: &[&str]) -> Command {
         self.tool_at(&self.programs.join(program), arguments)
     }
 
-    /// Debian's promtool, which `tests/cluster/install` laid beside the cluster's programs.
+    /// Returns a command for Debian's promtool, which `tests/cluster/install` puts next to the
+    /// cluster's programs.
     pub fn promtool(&self) -> Command {
         let beside = self.programs.parent().unwrap_or(&self.programs);
         Command::new(beside.join("promtool"))
@@ -141,26 +145,26 @@ impl Kubernetes {
         command
     }
 
-    /// Runs `kubectl` and gives what it wrote.
+    /// Runs `kubectl` and returns its stdout.
     ///
     /// # Errors
-    /// When it fails; the text has what it said.
+    /// Fails if `kubectl` fails. The error includes its output.
     pub fn kubectl(&self, arguments: &[&str]) -> Result<String> {
         run(&mut self.command(arguments)).map(|text| text.trim_end().to_owned())
     }
 
-    /// `kubectl apply` of these documents.
+    /// Runs `kubectl apply` on YAML documents.
     ///
     /// # Errors
-    /// What the API server says.
+    /// Returns the API server's error.
     pub fn apply(&self, documents: &str) -> Result<()> {
         self.kubectl_with_stdin(&["apply", "-f", "-"], documents)
     }
 
-    /// `kubectl` with these arguments reads these documents.
+    /// Runs `kubectl` with `documents` on stdin.
     ///
     /// # Errors
-    /// What the API server says.
+    /// Returns the API server's error.
     pub fn kubectl_with_stdin(&self, arguments: &[&str], documents: &str) -> Result<()> {
         let mut apply = self
             .command(arguments)
@@ -177,19 +181,19 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// One field of an object, by JSONPath, like `{.status.podIP}`; empty when there is none.
+    /// Returns an object's field by JSONPath, such as `{.status.podIP}`. A missing field is empty.
     ///
     /// # Errors
-    /// When there is no such object.
+    /// Fails if the object does not exist.
     pub fn field(&self, namespace: &str, object: &str, path: &str) -> Result<String> {
         let output = format!("jsonpath={path}");
         self.kubectl(&["-n", namespace, "get", object, "-o", &output])
     }
 
-    /// Waits until something is so.
+    /// Polls a check until it succeeds.
     ///
     /// # Errors
-    /// When it is not within `limit`; the text has the last reason.
+    /// Returns the last error if `limit` elapses.
     pub fn until<T>(
         &self,
         what: &str,
@@ -209,7 +213,7 @@ impl Kubernetes {
         }
     }
 
-    /// What a failure in a namespace is explained by: pods, conditions, events, the last lines of each log.
+    /// Returns diagnostics for a namespace: pods, conditions, events and the tail of each log.
     pub fn diagnostics(&self, namespace: &str) -> String {
         let ask = |arguments: &[&str]| {
             let mut all = vec!["-n", namespace];
@@ -230,7 +234,7 @@ impl Kubernetes {
         for pod in ask(&["get", "pods", "-o", "name"]).lines() {
             let log = ask(&["logs", "--tail=40", pod]);
             text.push_str(&format!("-- {pod}\n{log}\n"));
-            // Of a container that was started again; few were.
+            // Only restarted containers have a previous log.
             let before = ["-n", namespace, "logs", "--previous", "--tail=40", pod];
             if let Ok(log) = self.kubectl(&before) {
                 text.push_str(&format!("-- {pod}, before its last start\n{log}\n"));
@@ -240,24 +244,25 @@ impl Kubernetes {
     }
 }
 
-/// Where the sources are.
+/// Returns the repository root.
 pub fn checkout() -> PathBuf {
     let harness = Path::new(env!("CARGO_MANIFEST_DIR"));
     harness.ancestors().nth(2).unwrap_or(harness).to_owned()
 }
 
-/// A Postfix outside the cluster that takes all mail for `example.com` and `world.test`. Dropped, it is gone.
+/// A Postfix outside the cluster that receives mail for `example.com` and `world.test`. Stopped on
+/// drop.
 pub struct ExternalMailServer {
-    // The process ends before its files go.
+    // Declared before `dir`, so that the process stops before its files are deleted.
     _postfix: Postfix,
     dir: tempfile::TempDir,
 }
 
 impl ExternalMailServer {
-    /// Starts it and waits until it greets. Needs root.
+    /// Starts the server and waits until it is ready. Requires root.
     ///
     /// # Errors
-    /// Also when Postfix is not installed, or no cluster is up.
+    /// Fails if Postfix is missing or does not start, or if no cluster is up.
     pub fn start() -> Result<ExternalMailServer> {
         postfix::installed()?;
         let dir = tempfile::Builder::new()
@@ -274,15 +279,15 @@ impl ExternalMailServer {
         })
     }
 
-    /// A command of a machine in the world.
+    /// Returns a command that runs in the external server's network namespace.
     pub fn command(&self, program: &str) -> Command {
         netns::command_in(EXTERNAL_NETNS, program)
     }
 
-    /// The messages in a user's mailbox, as soon as there are so many; the newest is the last.
+    /// Waits until a user's mailbox has `messages` messages and returns them, oldest first.
     ///
     /// # Errors
-    /// When there are fewer or more within `limit`.
+    /// Fails if there are more, or still fewer after `limit`.
     pub fn mailbox(&self, user: &str, messages: usize, limit: Duration) -> Result<Vec<String>> {
         let end = Instant::now() + limit;
         let new = self.dir.path().join("mail").join(user).join("new");
@@ -307,12 +312,13 @@ impl ExternalMailServer {
     }
 }
 
-/// Who has a mailbox, at either domain. Postfix's virtual(8) takes no pattern that a name is put into, so all of them stand here.
+/// Users with a mailbox in both domains. Listed explicitly, because Postfix's virtual(8) does not
+/// allow pattern substitution.
 const USERS: [&str; 8] = [
     "alice", "anna", "bert", "carl", "dora", "emil", "fred", "gina",
 ];
 
-/// Mailboxes of all users; who is not known is refused.
+/// Returns a Postfix config with a mailbox for each user. Unknown recipients are rejected.
 fn mailboxes(dir: &Path) -> Result<Setup> {
     let mail = dir.join("mail");
     fs::create_dir_all(&mail)?;

@@ -1,4 +1,4 @@
-//! What tests and benchmarks run against: processes, clusters, peers and load.
+//! Test and benchmark harness: processes, clusters, fake peers and load generators.
 
 pub mod child;
 pub mod clients;

@@ -1,14 +1,14 @@
-//! Name servers on loopback (RFC 1035, over UDP), so that the programs of a test ask no other. An edge asks about all mail of
-//! others.
+//! Stub name servers on loopback (RFC 1035, over UDP), so that programs under test never query a
+//! real one. An edge makes DNS queries for all inbound mail.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::OnceLock;
 
-/// Octets of a message's header.
+/// Size of a DNS header, in bytes.
 const HEADER_BYTES: usize = 12;
-/// Octets of a question at most; only its beginning is read.
+/// Maximum number of bytes read from a query.
 pub(crate) const PACKET_BYTES_MAX: usize = 512;
-/// Seconds for which an answer holds: a usual value for MX records, and short enough for long tests to ask again.
+/// TTL of answers. Typical for MX records, and short enough that long tests query again.
 const TTL_SECONDS: u32 = 300;
 const SOA: u16 = 6;
 /// A pointer to the name in the question, which owns every record here.
@@ -18,13 +18,15 @@ const RESPONSE_FLAGS: u16 = 0x8580;
 const SERVFAIL: u16 = 2;
 pub(crate) const NXDOMAIN: u16 = 3;
 
-/// For `--resolver`: says of every name that it does not exist. It runs until this process ends.
+/// Returns the address, for `--resolver`, of a server that always answers NXDOMAIN. It runs until
+/// the process exits.
 pub fn empty() -> String {
     static ADDRESS: OnceLock<SocketAddr> = OnceLock::new();
     ADDRESS.get_or_init(|| start(NXDOMAIN)).to_string()
 }
 
-/// For `--resolver`: fails every question, so that mail by MX waits. It runs until this process ends.
+/// Returns the address, for `--resolver`, of a server that always answers SERVFAIL, so that
+/// MX-routed mail is deferred. It runs until the process exits.
 pub fn failing() -> String {
     static ADDRESS: OnceLock<SocketAddr> = OnceLock::new();
     ADDRESS.get_or_init(|| start(SERVFAIL)).to_string()
@@ -39,7 +41,7 @@ fn start(code: u16) -> SocketAddr {
             if let Ok((length, from)) = socket.recv_from(&mut packet)
                 && let Some(answer) = reply(&packet[..length], |_, _| (code, Vec::new()))
             {
-                // Who asked may be dead by now.
+                // The client may have exited.
                 let _ = socket.send_to(&answer, from);
             }
         }
@@ -57,7 +59,7 @@ pub(crate) fn encode_name(name: &str) -> Vec<u8> {
     bytes
 }
 
-/// The name in lower case, the type, and where the question ends.
+/// Parses a query's lowercased name, type and end offset.
 fn question(packet: &[u8]) -> Option<(String, u16, usize)> {
     let (mut labels, mut at) = (Vec::new(), HEADER_BYTES);
     loop {
@@ -73,7 +75,8 @@ fn question(packet: &[u8]) -> Option<(String, u16, usize)> {
     Some((labels.join(".").to_ascii_lowercase(), kind, at + 4))
 }
 
-/// The answer to a packet. `lookup` gives the response code and the data of the records for a name and a type.
+/// Builds the response to a query. `lookup` maps a name and type to a response code and record
+/// data.
 pub(crate) fn reply(
     packet: &[u8],
     lookup: impl Fn(&str, u16) -> (u16, Vec<Vec<u8>>),
@@ -96,7 +99,8 @@ pub(crate) fn reply(
         push_record(&mut out, query_type, data);
     }
     if answers.is_empty() {
-        // A negative answer is cached only with a SOA: two names and five numbers, of which the last says how long.
+        // Negative answers are cached only with an SOA record: two names and five numbers, the last
+        // being the negative TTL.
         let names = [encode_name("ns.test"), encode_name("hostmaster.test")].concat();
         let data = [names, TTL_SECONDS.to_be_bytes().repeat(5)].concat();
         push_record(&mut out, SOA, &data);

@@ -1,4 +1,4 @@
-//! A network namespace for a system under test: its listeners meet nobody else's.
+//! Network namespaces that isolate the listeners of a system under test.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -12,20 +12,20 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::child::run;
 
-/// Namespaces that this process has made: part of their names.
+/// Counter that makes namespace names unique within this process.
 static NEXT_ID: AtomicU32 = AtomicU32::new(0);
 
-/// A namespace with loopback up and nothing else. Dropped, it is taken away.
+/// A network namespace with only loopback. Deleted on drop.
 #[derive(Debug)]
 pub struct Namespace {
     name: String,
 }
 
 impl Namespace {
-    /// Makes one. Needs root.
+    /// Creates a namespace. Requires root.
     ///
     /// # Errors
-    /// What `ip` says.
+    /// Fails if `ip` fails.
     pub fn new() -> Result<Namespace> {
         let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let name = format!("postroad-{}-{number}", std::process::id());
@@ -36,15 +36,15 @@ impl Namespace {
         Ok(namespace)
     }
 
-    /// A command that runs inside.
+    /// Returns a command that runs in the namespace.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         command_in(&self.name, program)
     }
 
-    /// Runs a part of this process inside: on a thread of its own, which alone moves there.
+    /// Runs a closure on a new thread that has entered the namespace.
     ///
     /// # Errors
-    /// The system's.
+    /// Fails if the namespace cannot be opened or entered.
     pub fn enter<T: Send>(&self, run: impl FnOnce() -> T + Send) -> Result<T> {
         let file = File::open(path(&self.name))?;
         std::thread::scope(|scope| {
@@ -60,12 +60,13 @@ impl Namespace {
     }
 }
 
-/// Where the system keeps it.
+/// Returns the path of the namespace's handle.
 fn path(namespace: &str) -> PathBuf {
     ["/var/run/netns", namespace].iter().collect()
 }
 
-/// A command that runs in a namespace that is there. Not `ip netns exec`, which remounts /sys and hides the control groups.
+/// Returns a command that runs in an existing namespace. Avoids `ip netns exec`, which remounts
+/// `/sys` and hides the cgroups.
 pub fn command_in(namespace: &str, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("nsenter");
     command

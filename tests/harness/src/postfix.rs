@@ -1,4 +1,5 @@
-//! A Postfix of our own: its configuration, queue and data in one directory, beside the machine's, which is not touched.
+//! A private Postfix instance with its config, queue and data in one directory. The system's
+//! Postfix is not touched.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -10,32 +11,32 @@ use anyhow::{Context, Result, bail};
 
 use crate::child::{Process, exists, run};
 
-/// Postfix looks at all its files at a start, which a loaded machine does slowly.
+/// Startup timeout. Postfix checks all its files at startup, which is slow on a loaded machine.
 const START_LIMIT: Duration = Duration::from_secs(30);
 
-/// A Postfix that runs. Dropped, it is stopped; its directory is the caller's.
+/// A running Postfix, stopped on drop. The caller owns its directory.
 #[derive(Debug)]
 pub struct Postfix {
-    // Before the process is told to end, nothing else of it may go.
+    // Declared first, so that the process stops before anything else is dropped.
     master: Process,
     dir: PathBuf,
 }
 
-/// What is needed to start one.
+/// The config of a Postfix instance.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Lines for main.cf after those that every instance has.
+    /// Extra `main.cf` settings, appended to the common ones.
     pub main: Vec<(String, String)>,
     /// `address:port` of its smtpd.
     pub listen: String,
-    /// Lines for master.cf after those that every instance has.
+    /// Extra `master.cf` lines, appended to the common ones.
     pub services: Vec<String>,
     /// Write the log to `DIR/log/maillog`; else it goes to the machine's syslog.
     pub log: bool,
 }
 
 impl Setup {
-    /// An instance that listens and knows no mail yet.
+    /// Returns a config that listens on `listen` and has no mail routing.
     pub fn new(listen: &str) -> Setup {
         Setup {
             main: Vec::new(),
@@ -45,7 +46,7 @@ impl Setup {
         }
     }
 
-    /// With this line in main.cf, instead of an earlier one of that name.
+    /// Sets a `main.cf` parameter, replacing any earlier value.
     #[must_use]
     pub fn set(mut self, name: &str, value: &str) -> Setup {
         self.main.retain(|(earlier, _)| earlier != name);
@@ -54,10 +55,10 @@ impl Setup {
     }
 }
 
-/// Postfix's programs are there.
+/// Checks that Postfix's programs are installed.
 ///
 /// # Errors
-/// Which is missing, and what installs it.
+/// Names the missing program and how to install it.
 pub fn installed() -> Result<()> {
     for program in ["postfix", "smtp-source", "smtp-sink"] {
         if !exists(program) {
@@ -68,11 +69,12 @@ pub fn installed() -> Result<()> {
 }
 
 impl Postfix {
-    /// Writes the configuration into `dir` and starts it. `command` makes the command, so that it can run in a network
-    /// namespace. Needs root; all directories above `dir` must let other users pass.
+    /// Writes the config to `dir` and starts Postfix. `command` builds the command, so that it can
+    /// run in a network namespace. Requires root, and all parents of `dir` must be
+    /// world-searchable.
     ///
     /// # Errors
-    /// What the system or Postfix says.
+    /// Fails on I/O errors or if Postfix does not start.
     pub fn start(dir: &Path, setup: &Setup, command: impl Fn(&str) -> Command) -> Result<Postfix> {
         let (config, queue, data) = (dir.join("etc"), dir.join("spool"), dir.join("data"));
         let log = dir.join("log");
@@ -113,20 +115,20 @@ impl Postfix {
         Ok(())
     }
 
-    /// The process id of its master, from which all others descend.
+    /// Returns the PID of the master process, the ancestor of all others.
     pub fn pid(&self) -> u32 {
         self.master.pid()
     }
 
-    /// Its log so far, if it writes one.
+    /// Returns the log, or an empty string if file logging is off.
     pub fn log(&self) -> String {
         fs::read_to_string(self.dir.join("log/maillog")).unwrap_or_default()
     }
 
-    /// Asks its queue manager to try deferred mail now.
+    /// Retries deferred mail immediately.
     ///
     /// # Errors
-    /// What `postqueue` says.
+    /// Fails if `postqueue` fails.
     pub fn flush(&self) -> Result<()> {
         run(Command::new("postqueue")
             .arg("-c")
@@ -138,8 +140,8 @@ impl Postfix {
 
 impl Drop for Postfix {
     fn drop(&mut self) {
-        // The master ends its children in order only when it is asked this way; a signal alone would do it as well,
-        // but would leave those that are at work to themselves.
+        // Use `postfix stop` for an orderly shutdown. A plain signal would leave busy children
+        // running.
         let stop = run(Command::new("postfix")
             .arg("-c")
             .arg(self.dir.join("etc"))
@@ -162,7 +164,7 @@ fn main_cf(dir: &Path, setup: &Setup) -> String {
         ("alias_maps".to_owned(), String::new()),
         ("mynetworks".to_owned(), "127.0.0.0/8".to_owned()),
         ("inet_protocols".to_owned(), "ipv4".to_owned()),
-        // There is no DNS where this runs, and no question for it.
+        // The test environment has no DNS and needs none.
         ("disable_dns_lookups".to_owned(), "yes".to_owned()),
         ("smtpd_peername_lookup".to_owned(), "no".to_owned()),
         ("smtpd_tls_security_level".to_owned(), "none".to_owned()),
@@ -172,7 +174,7 @@ fn main_cf(dir: &Path, setup: &Setup) -> String {
         lines.push(("maillog_file".to_owned(), path("log/maillog")));
         lines.push(("maillog_file_prefixes".to_owned(), path("log")));
     }
-    // Postfix warns of a name that stands there twice.
+    // Postfix warns about duplicate parameters.
     lines.retain(|(name, _)| setup.main.iter().all(|(own, _)| own != name));
     lines.extend(setup.main.iter().cloned());
     lines
@@ -181,7 +183,8 @@ fn main_cf(dir: &Path, setup: &Setup) -> String {
         .collect()
 }
 
-/// Debian's services without its change roots, which would need copies of libraries in each queue directory.
+/// Returns Debian's default services without chroot, which would need library copies in each queue
+/// directory.
 fn master_cf(setup: &Setup) -> String {
     const SERVICES: &str = "\
 cleanup   unix  n  -  n  -     0  cleanup

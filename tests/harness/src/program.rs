@@ -1,4 +1,4 @@
-//! The program `postroad` as a user runs it: built, started with its arguments, stopped by a signal.
+//! Runs the `postroad` binary as a user would: started with arguments and stopped by a signal.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,14 +11,16 @@ use crate::child::Process;
 
 /// The cluster id of all tests.
 const CLUSTER: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a09";
-/// For `--disk-bytes`: what a queue node keeps free is a share of it, and a large disk may be nearly full of other things.
+/// Value for `--disk-bytes`. A queue node keeps a fraction of it free, which a large, nearly full
+/// disk might not allow.
 pub const DISK_BYTES: &str = "32GiB";
 
-/// Resources for `program` that relay all mail to `domain` to one mail server, and let one client have many sessions. The mail
-/// is not verified: neither Postfix nor the first release, beside which it is measured, does that.
+/// Writes resources that relay `domain` to one mail server and allow many sessions per client.
+/// Verification is off, because the benchmark baselines, Postfix and the first release, do not
+/// verify.
 ///
 /// # Errors
-/// When the file cannot be written, or the program not started.
+/// Fails if the file cannot be written or `program` cannot be started.
 pub fn relay_to(
     program: &Path,
     dir: &Path,
@@ -37,7 +39,7 @@ pub fn relay_to(
         fs::write(dir.join("test.yaml"), text)
     };
     write("    verification: Off\n")?;
-    // A program that cannot verify does not know the field.
+    // Older binaries reject the `verification` field.
     let check = Command::new(program)
         .args(["check", "-f"])
         .arg(dir)
@@ -48,10 +50,10 @@ pub fn relay_to(
     Ok(dir.to_owned())
 }
 
-/// Starts a node whose output goes to `DIR/NAME.log`.
+/// Starts a node with its output in `DIR/NAME.log`.
 ///
 /// # Errors
-/// The system's.
+/// Fails if the log cannot be created or the process cannot start.
 pub fn start(dir: &Path, name: &str, command: &mut Command) -> Result<Process> {
     fs::create_dir_all(dir)?;
     let log = fs::File::create(dir.join(format!("{name}.log")))?;
@@ -62,8 +64,8 @@ pub fn start(dir: &Path, name: &str, command: &mut Command) -> Result<Process> {
     Process::start(name, command)
 }
 
-/// A cluster of separate processes on loopback: queue nodes, an edge and a delivery node. Dropped, all are stopped: the
-/// edge first, the queue last.
+/// Queue nodes, an edge and a delivery node as separate processes on loopback. On drop, the edge
+/// stops first and the queue last.
 #[derive(Debug)]
 pub struct Cluster {
     // Fields are dropped in this order.
@@ -74,11 +76,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the queue nodes, with client ports from `port` and peer ports after them. `command` makes a command of the
-    /// program `postroad`.
+    /// Starts the queue nodes, with client ports following `port` and then the peer ports.
+    /// `command` builds a `postroad` command.
     ///
     /// # Errors
-    /// The system's, or that of `pki`.
+    /// Fails on I/O or PKI errors.
     pub fn queue(
         dir: &Path,
         replicas: u16,
@@ -118,10 +120,10 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Adds an edge that listens at `listen`, and a delivery node.
+    /// Adds an edge that listens on `listen`, and a delivery node.
     ///
     /// # Errors
-    /// The system's, or that of `pki`.
+    /// Fails on I/O or PKI errors.
     pub fn with_edge_and_delivery(
         mut self,
         listen: &str,
@@ -149,10 +151,10 @@ impl Cluster {
         Ok(self)
     }
 
-    /// A certificate for another node of the cluster: the folder that `--pki` names.
+    /// Issues a node certificate and returns the directory to pass as `--pki`.
     ///
     /// # Errors
-    /// That of `pki`.
+    /// Fails on PKI errors.
     pub fn issue(&self, role: Role, name: &str) -> Result<PathBuf> {
         let out = self.dir.join(format!("pki-{role}-{name}"));
         pki::issue(&self.dir.join("ca"), role, name, &out)?;

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 /// How the nodes are started.
 #[derive(Clone)]
 pub struct Options {
-    /// How many.
+    /// Number of queue nodes.
     pub replicas: u64,
     /// How many shards.
     pub shards: u32,
@@ -59,7 +59,7 @@ impl Default for Options {
     }
 }
 
-/// What these nodes tell people.
+/// Returns the DSN settings of the test nodes.
 pub fn report_settings() -> Arc<queue_node::ReportSettings> {
     Arc::new(queue_node::ReportSettings {
         reports: queue_node::DsnSenderDomains::named("queue.test"),
@@ -70,12 +70,12 @@ pub fn report_settings() -> Arc<queue_node::ReportSettings> {
 /// Queue nodes of one cluster.
 pub struct Queue {
     dir: PathBuf,
-    /// Of the nodes that are started from now on.
+    /// Options for nodes started from now on.
     pub options: Options,
     peers: BTreeMap<u64, String>,
     clients: BTreeMap<u64, String>,
     running: BTreeMap<u64, Node>,
-    /// The running nodes, for clients that do without gRPC.
+    /// The running nodes, for in-process clients that bypass gRPC.
     pub local: LocalNodes,
 }
 
@@ -166,7 +166,7 @@ impl Queue {
         self.ready(node).await
     }
 
-    /// Starts a node that does not run.
+    /// Starts a stopped node.
     pub fn start_node(&mut self, node: u64) -> Result<()> {
         let mut first = self.peers.clone();
         first.retain(|node, _| *node <= self.options.replicas);
@@ -225,13 +225,13 @@ impl Queue {
         bail!("node {node} has no leaders after 20 s")
     }
 
-    /// Stops a node in order and gives what it ended with.
+    /// Stops a node gracefully and returns its result.
     pub async fn stop_node(&mut self, node: u64) -> Result<Result<(), queue_node::Error>> {
         let running = self.running.remove(&node).context("it does not run")?;
         running.stop.cancel();
         let ended = running.task.await?;
-        // A call that was answered last may hold the directory for a moment longer than `run` does; a process that ends
-        // gives it back at once.
+        // An in-flight call may hold the directory lock briefly after `run` returns. A real process
+        // would release it on exit.
         for _ in 0..100 {
             if queue_node::identity::Lock::acquire(&self.data(node)).is_ok() {
                 break;
@@ -241,7 +241,7 @@ impl Queue {
         Ok(ended)
     }
 
-    /// Waits until a node ends by itself.
+    /// Waits for a node to exit and returns its result.
     pub async fn wait_for_exit(&mut self, node: u64) -> Result<Result<(), queue_node::Error>> {
         let running = self.running.remove(&node).context("it does not run")?;
         Ok(tokio::time::timeout(Duration::from_secs(20), running.task).await??)
@@ -252,7 +252,7 @@ impl Queue {
         Ok(QueueClient::new(self.client_config(role)?))
     }
 
-    /// The same, with its streams to `nodes` within the process.
+    /// Like `client`, but streams to `nodes` stay in-process.
     pub fn in_process_client(&self, role: &str, nodes: &LocalNodes) -> Result<QueueClient> {
         Ok(QueueClient::with_local_nodes(
             self.client_config(role)?,
@@ -307,7 +307,7 @@ pub fn message(id: Ulid, recipient: &str, body: &Bytes) -> v1::AppendMessage {
     }
 }
 
-/// Appends one message to `recipient`; its id and the outcome.
+/// Appends one message to `recipient`, and returns its ID and the outcome.
 pub async fn append(client: &QueueClient, recipient: &str, body: &Bytes) -> (Ulid, AppendResult) {
     let id = client.new_message_id(wall_ms(), rand::random());
     let shard = client.view().shard_of(id);

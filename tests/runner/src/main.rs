@@ -1,9 +1,8 @@
-//! Runs the tests of all test executables side by side. `tests/run` builds and calls it.
-//!
-//! `cargo test` runs one executable at a time with one test for each core, although most process
-//! tests only wait. This runner starts tests until their CPU shares add up to the machine.
-//! cargo-nextest could do that too, but compiling it takes longer than it saves, and it cannot
-//! count a test that skips itself at run time.
+//! Runs the tests of all test executables in parallel. `tests/run` builds and calls it. \n`cargo
+//! test` runs one executable at a time with one test per core, although most process tests only
+//! wait. This runner starts tests until their CPU shares fill the machine. cargo-nextest could do
+//! that too, but compiling it takes longer than it saves, and it cannot count a test that skips
+//! itself at run time.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -62,7 +61,7 @@ struct Cli {
 struct Summary {
     passed: usize,
     failed: Vec<String>,
-    /// The number of tests for each reason.
+    /// Number of skipped tests by reason.
     skipped: BTreeMap<String, usize>,
 }
 

@@ -1,21 +1,22 @@
-//! Reads `tests/schedule.txt`, which says what each test needs. That file describes its format.
+//! Parses `tests/schedule.txt`, which lists each test's resource requirements and describes its own
+//! format.
 
 use anyhow::{Context, Result, bail};
 
 /// One core, in the unit of [`Requirements::cpu`].
 pub const CORE: u32 = 100;
 
-/// What a test needs, and when it starts.
+/// A test's resource requirements and start order.
 #[derive(Clone, Copy, Debug)]
 pub struct Requirements {
     /// Percent of a core.
     pub cpu: u32,
-    /// Nothing else may run beside it.
+    /// The test must run exclusively.
     pub alone: bool,
     pub root: bool,
     /// The test is a benchmark, so `--all` skips it.
     pub measurement: bool,
-    /// `tests/cluster/run` runs it.
+    /// The test belongs to the Kubernetes suite, run by `tests/cluster/run`.
     pub kubernetes: bool,
     /// Tests with a lower rank start earlier.
     pub rank: usize,
@@ -57,13 +58,13 @@ impl Schedule {
         Ok(Schedule(rules))
     }
 
-    /// The needs of the first rule that matches.
+    /// Returns the requirements of the first rule that matches `test`.
     pub fn needs(&self, test: &str) -> Requirements {
         let rule = self.0.iter().find(|(prefix, _)| test.starts_with(prefix));
         rule.map_or(Requirements::DEFAULT, |(_, needs)| *needs)
     }
 
-    /// Fails if a rule applies to none of the tests with these needs, as after a test was renamed.
+    /// Fails if a rule matched no test, for example after a test was renamed.
     pub fn check_used(&self, used: &[Requirements]) -> Result<()> {
         for (prefix, rule) in &self.0 {
             if !used.iter().any(|needs| needs.rank == rule.rank) {

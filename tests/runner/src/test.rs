@@ -27,13 +27,13 @@ pub struct Test {
 /// How a test ended.
 pub enum Verdict {
     Passed,
-    /// With the reason.
+    /// Skipped, with the reason.
     Skipped(String),
-    /// With the test's output.
+    /// Failed, with the test's output.
     Failed(String),
 }
 
-/// A verdict and what it cost.
+/// A test's result, wall time and CPU time.
 pub struct Outcome {
     pub verdict: Verdict,
     pub elapsed: Duration,

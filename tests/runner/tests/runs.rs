@@ -1,4 +1,4 @@
-//! The runner with a shell script in the role of a test executable.
+//! Tests the runner, using a shell script as the test executable.
 
 use std::fs;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! Where a group's actions take effect.
+//! Executes the actions emitted by a Raft group.
 
 use bytes::Bytes;
 use leader::ProposalFailure;
@@ -66,14 +66,14 @@ impl World {
             }
             Action::Fetch { id, entries } => self.replicas[k].fetching.push_back((id, entries)),
             Action::ConfChanged { index, members } => self.members_changed(k, index, &members)?,
-            // Only worlds that keep no log for followers need them.
+            // Snapshots are only needed in runs that truncate the log past their followers.
             Action::Snapshot(SnapshotAction::Make { to }) if self.churn.is_none() => {
                 let input = SnapshotInput::Made { to, made: None };
                 self.input(k, Input::Snapshot(input))?;
             }
             Action::Snapshot(action) => self.snapshot(k, action)?,
             Action::Truncated { first } => self.truncate_log(k, first)?,
-            // The process ends, and Kubernetes starts it again.
+            // The process exits and Kubernetes restarts it.
             Action::Abort {
                 reason: AbortReason::DiskHung { .. },
             } if self.faults.hang_disk > 0 => {
@@ -85,8 +85,8 @@ impl World {
         Ok(())
     }
 
-    /// An acknowledged entry is on a majority of disks at the moment of the acknowledgement: this finds in fifty
-    /// steps what a check for lost messages finds in thousands.
+    /// Checks that an entry is on a majority of disks when it is acknowledged. This finds in fifty
+    /// steps bugs that a lost-message check needs thousands for.
     fn check_durable(&self, k: usize, index: u64, context: &Bytes) -> Result<(), String> {
         let holds = |peer: &&u64| {
             let replica = &self.replicas[slot_of(**peer)];
@@ -111,7 +111,8 @@ impl World {
         let Some(error) = missing_quorum(group.members()) else {
             return Ok(());
         };
-        // It may have been committed just before a change of members that the group has handed out, and nobody took yet.
+        // The entry may have committed just before a membership change that the group has emitted
+        // but that is not processed yet.
         let replica = &self.replicas[k];
         match missing_quorum(replica.latest_members.as_ref().unwrap_or(&replica.members)) {
             None => Ok(()),
@@ -120,7 +121,7 @@ impl World {
     }
 }
 
-/// The command of an entry, from the cache or from where it lies.
+/// Returns an entry's command, from the cache or from disk.
 pub fn context_of(replica: &Replica, entry: &Committed) -> Result<Bytes, String> {
     if let Some(context) = &entry.context {
         return Ok(context.clone());
@@ -137,7 +138,7 @@ pub fn context_of(replica: &Replica, entry: &Committed) -> Result<Bytes, String>
     Ok(stored.context)
 }
 
-/// The vote that a message gives: (term, candidate). Pre-votes promise nothing.
+/// Returns the vote that a message casts, as `(term, candidate)`. Pre-votes do not count.
 fn vote_in(message: &Message) -> Option<(u64, u64)> {
     use MessageType::{MsgRequestVote, MsgRequestVoteResponse};
     match message.get_msg_type() {

@@ -1,5 +1,5 @@
-//! What a delivery node does with an item. The rules are those that ship (`lease`); here are the next hops: they take it for some
-//! recipients, refuse others, want another transaction, fall silent.
+//! Simulated delivery attempts, driven by the production rules in `lease`. Next hops accept some
+//! recipients, reject others, require another transaction or stop responding.
 
 use lease::outcomes::{self, Admission, FinalDotError};
 use lease::transaction::{NextStep, TransactionEnd};
@@ -12,41 +12,41 @@ use crate::recipients::recipient_id;
 use crate::serve::SHARD;
 use crate::world::World;
 
-/// Steps that a slow host takes for one reply at most: twice what a lease session lives.
+/// Maximum steps that a slow host takes to reply: twice the lease session TTL.
 const SLOW_HOST_MAX: u64 = 600;
-/// One transaction in so many ends before its final dot.
+/// One in this many transactions loses its connection before the final dot.
 const LOST_CONNECTIONS: u64 = 30;
-/// Hosts of a next hop.
+/// Number of hosts per next hop.
 const HOSTS: u32 = 2;
 
-/// An item that was handed out and has no results yet.
+/// A delivery attempt for a leased queue item that has no final results yet.
 #[derive(Clone)]
 pub struct Attempt {
-    /// Step of what comes next.
+    /// The step at which the attempt continues.
     next: u64,
     phase: AttemptPhase,
-    /// Recipients that are still to be told of.
+    /// Recipients without a result.
     open: Vec<u32>,
-    /// Results that stand, of the others.
+    /// Final results of the other recipients.
     decided: Vec<v1::RecipientResult>,
-    /// Hosts that can still be asked.
+    /// Number of hosts left to try.
     hosts: u32,
-    /// The grant under which somebody was sent it.
+    /// Token and session of the lease grant under which a final dot was last sent.
     grant: Option<(u64, u64)>,
 }
 
 #[derive(Clone, Copy)]
 enum AttemptPhase {
-    /// It waits for a connection.
+    /// Waiting for a connection.
     Waits,
-    /// On the way to the final dot.
+    /// Sending, before the final dot.
     Sends,
-    /// The final dot is sent; the reply comes.
+    /// The final dot is sent; waiting for the reply.
     PastDot,
 }
 
 impl Attempt {
-    /// What stands, and `result` of everybody else.
+    /// Builds a settle request from the final results, using `result` for each pending recipient.
     fn results(&self, mut result: impl FnMut(u32) -> v1::RecipientResult) -> v1::SettleRequest {
         let open = self.open.iter().map(|number| result(*number));
         let mut results: Vec<_> = self.decided.iter().cloned().chain(open).collect();
@@ -58,7 +58,7 @@ impl Attempt {
         }
     }
 
-    /// Only these are still to be told of.
+    /// Keeps the recipients that match `open` pending, and makes the other results final.
     fn keep(
         &mut self,
         results: &[v1::RecipientResult],
@@ -70,7 +70,7 @@ impl Attempt {
         self.decided = decided.cloned().collect();
     }
 
-    /// Results that stand while the attempt goes on.
+    /// Returns the lease token and the results that are already final, if any.
     pub fn decided_results(&self) -> Option<(u64, &[v1::RecipientResult])> {
         let (token, _) = self.grant?;
         (!self.decided.is_empty()).then_some((token, &self.decided))
@@ -78,7 +78,7 @@ impl Attempt {
 }
 
 impl World {
-    /// A handout is to be worked on.
+    /// Starts an attempt for a newly leased item.
     pub fn start_attempt(&mut self, d: usize, handout: &v1::Handout) {
         let Some(item) = ItemId::from_wire(handout.item.as_ref()) else {
             return;
@@ -133,7 +133,7 @@ impl World {
         Ok(())
     }
 
-    /// When an attempt goes on: usually within `usual` steps.
+    /// Returns the step at which an attempt continues, normally within `usual` steps.
     fn next_step_at(&mut self, usual: u64) -> u64 {
         let slow = !self.faults_stopped && self.rng.chance(self.faults.slow_host);
         self.now
@@ -154,7 +154,7 @@ impl World {
         }
     }
 
-    /// The content is out, or the connection is gone.
+    /// Sends the content and final dot, or simulates a lost connection.
     fn send(
         &mut self,
         d: usize,
@@ -204,7 +204,7 @@ impl World {
         Ok(Some(AttemptPhase::PastDot))
     }
 
-    /// The item may be held under another grant than when somebody was sent it.
+    /// Updates the model if the item's lease grant has changed since the last final dot.
     fn update_grant(&mut self, item: ItemId, attempt: &mut Attempt, grant: (u64, u64)) {
         let before = attempt.grant.replace(grant);
         if let Some((old, _)) = before.filter(|before| *before != grant) {
@@ -214,7 +214,7 @@ impl World {
         }
     }
 
-    /// A next hop answers for each recipient.
+    /// Simulates the next hop's reply for each recipient.
     fn reply(
         &mut self,
         d: usize,
@@ -227,7 +227,7 @@ impl World {
             ));
         }
         let defers = !self.faults_stopped && self.rng.chance(self.faults.defer);
-        // So many are too many for one transaction.
+        // The next hop's recipient limit per transaction.
         let at_once = match self.rng.one_in(3) {
             true => 1 + self.rng.below(2) as usize,
             false => usize::MAX,
@@ -272,7 +272,7 @@ impl World {
         self.after_transaction(d, item, attempt, TransactionEnd::Answered { more }, results)
     }
 
-    /// What follows a transaction, by the rules that ship.
+    /// Chooses the next step after a transaction, using the production rules.
     fn after_transaction(
         &mut self,
         d: usize,
@@ -308,7 +308,8 @@ impl World {
         Ok(None)
     }
 
-    /// The connections of a node are cut: of what is past the dot a remote server may have taken it, and nobody will know. Gives the items.
+    /// Drops a node's connections and returns the aborted attempts. Items past the final dot may
+    /// have been accepted without the node knowing.
     pub fn cut_connections(&mut self, d: usize) -> Result<Vec<(ItemId, Attempt)>, String> {
         let attempts = std::mem::take(&mut self.deliveries[d].attempts);
         for (item, attempt) in &attempts {
@@ -333,7 +334,7 @@ impl World {
         Ok(attempts.into_iter().collect())
     }
 
-    /// Results that a power cut took, if it did.
+    /// Tells the model if a power failure erased successful results from the journal.
     pub fn lose_results(
         &mut self,
         (item, token): (ItemId, u64),
@@ -362,7 +363,7 @@ impl World {
         }
     }
 
-    /// A node ends in order: nothing that may have been sent goes back.
+    /// Shuts a node down gracefully, and checks that it releases no item that may have been sent.
     pub fn leave(&mut self, d: usize) -> Result<(), String> {
         self.deliveries[d].leases.leave();
         self.cut_connections(d)?;
@@ -392,7 +393,7 @@ fn result(recipient: u32, verdict: Verdict) -> v1::RecipientResult {
     replica::wire::log::result_to_wire(&crate::message::result(recipient, verdict))
 }
 
-/// The same item in the words of the queue.
+/// Converts a `lease` item ID to a `queue` item ID.
 pub fn id(item: ItemId) -> queue::ItemId {
     queue::ItemId {
         message: item.message,

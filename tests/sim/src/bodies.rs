@@ -1,11 +1,11 @@
-//! Which bodies live, by what applying an entry did.
+//! Tracks which message bodies are live, from the effects of applied entries.
 
 use queue::Effect;
 use replica::node::Committed;
 
 use crate::replica::{LiveEntry, Replica};
 
-/// Which entries have bodies that live, and where they lie: what the state store knows of the log.
+/// Updates the replica's map of log entries with live bodies and their locations.
 pub fn count_bodies(
     replica: &mut Replica,
     entry: &Committed,

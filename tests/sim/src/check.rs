@@ -1,4 +1,4 @@
-//! What one entry may do to the rows: held against the rows before it.
+//! Checks the state changes of each log entry against the preceding state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,21 +12,21 @@ use queue::{
 use crate::model::Model;
 use crate::recipients::recipient_id;
 
-/// The rows that an entry is about, before it.
+/// The state that an entry affects, captured before it is applied.
 pub struct PreApplyState {
-    /// Cluster time of the entry, as the rows will have it.
+    /// Cluster time once the entry is applied.
     time: Timestamp,
     items: Vec<(ItemId, Option<Arc<Item>>)>,
-    /// A message that does not exist yet.
+    /// The message that the entry creates, if it is new.
     creates: Option<Ulid>,
-    /// Its items that begin held.
+    /// Items of the new message that start on hold.
     held: Vec<ItemId>,
-    /// When what is left of a message fails.
+    /// Expiry time of the message that an item timer refers to.
     expires: Option<Timestamp>,
 }
 
 impl Model {
-    /// Looks at the rows before an entry is applied.
+    /// Captures the relevant state before an entry is applied.
     pub(crate) fn capture_before(&mut self, facts: &LogEntry) -> Result<PreApplyState, String> {
         if facts.time.0 > self.latest_clock {
             return Err(format!(
@@ -75,7 +75,7 @@ impl Model {
         })
     }
 
-    /// Holds what an entry did against the rules.
+    /// Checks an entry's effects against the invariants.
     pub(crate) fn check_entry(
         &mut self,
         index: u64,
@@ -90,7 +90,8 @@ impl Model {
         }
         self.check_held_items(facts, effects, before)?;
         match &facts.command {
-            // Of several settles of an item in one entry each meets what the one before it left.
+            // Skip items settled more than once in this entry, because later settles see the
+            // earlier ones' changes.
             Command::Settle(items) => items
                 .iter()
                 .filter(|settle| items.iter().filter(|it| it.item == settle.item).count() == 1)
@@ -111,7 +112,8 @@ impl Model {
         }
     }
 
-    /// At most one valid grant an item, never before it is due, under a number that is higher than any before.
+    /// Checks that an item has at most one valid lease grant, is not granted before it is due, and
+    /// gets increasing tokens.
     fn check_grant(
         &mut self,
         index: u64,
@@ -121,7 +123,7 @@ impl Model {
     ) -> Result<(), String> {
         let row = before.items.iter().find(|(id, _)| *id == item);
         match row.map(|(_, row)| row.as_ref().map(|row| row.state.clone())) {
-            // By the express lane: in the entry that creates it.
+            // Fast path: granted in the entry that creates the item.
             None if before.creates == Some(item.message) && !before.held.contains(&item) => {}
             Some(Some(ItemState::Waiting { due })) if due <= before.time => {}
             Some(Some(ItemState::Waiting { due })) => {
@@ -139,7 +141,8 @@ impl Model {
         Ok(())
     }
 
-    /// What is held waits for a person, from its beginning on if its edge wants that. Only a success that comes late ends it before.
+    /// Checks that items start on hold if the edge asked for it, and stay held until an
+    /// administrator acts or a late success arrives.
     fn check_held_items(
         &mut self,
         facts: &LogEntry,
@@ -166,7 +169,7 @@ impl Model {
         Ok(())
     }
 
-    /// A result without a success counts only under the grant that holds, and changes nothing otherwise.
+    /// Checks that a settle without a success takes effect only under the current lease grant.
     fn check_settle(
         &mut self,
         settle: &SettleItem,
@@ -191,7 +194,7 @@ impl Model {
         let mut delivered = delivered.map(|result| recipient_id(settle.item, result.recipient));
         let success = delivered.clone().next().is_some();
         if holds || success {
-            // A success that is known already changes nothing, nor does one of an item that is given up and not sent again.
+            // A success changes nothing if it is already known, or if the item has been given up.
             let over = row.state == ItemState::Settled;
             let is_open = |recipient| {
                 let row = self.rows.recipients().get(&recipient);

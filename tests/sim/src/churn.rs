@@ -1,6 +1,6 @@
-//! Queue nodes that come and go. The control group's leader is the real one (`leader::placement` over the real
-//! `ControlState`), without its own Raft: what it decides is committed at once, what it says comes late, twice, from a
-//! leader of yesterday, or never. What nodes make of it is the real code as well.
+//! Simulates queue nodes joining and leaving. The control group runs the real `leader::placement`
+//! over a real `ControlState`, without Raft, so its decisions commit immediately. Its placement
+//! orders may be delayed, duplicated, stale or lost. Nodes handle them with production code.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,22 +20,23 @@ use crate::replica::FlushedState;
 use crate::rng::Rng;
 use crate::world::{TICK_STEP_MS, World};
 
-/// The group that is simulated: the first shard. The control group is placed beside it, and always as it shall be.
+/// The simulated Raft group: the first shard. The control group is assumed to always match its
+/// placement.
 pub const GROUP: u32 = 1;
-/// Nodes in the whole run: an id is never used again.
+/// Maximum number of nodes in a run. IDs are never reused.
 pub const NODES: u64 = 9;
-/// Copies at first.
+/// Initial replication factor.
 const FACTOR: u32 = 3;
-/// As many as there may be.
+/// Maximum replication factor.
 pub const FACTOR_MAX: u32 = 5;
-/// Steps between two looks of the control group's leader: 200 ms.
+/// Steps between placement reconciliations (200 ms).
 const RECONCILE_STEPS: u64 = 12;
-/// Steps between two rounds in which it tells everybody: 500 ms.
+/// Steps between broadcasts of placement orders (500 ms).
 const ROUND_STEPS: u64 = 30;
-/// Rounds that a leader of yesterday may still repeat.
+/// Number of past broadcasts that a stale leader may replay.
 const RECENT_ORDERS_MAX: usize = 24;
 
-/// The peer id by its slot: the first ones of a run without churn are called 1, 2, 3.
+/// Returns the replica index for a peer ID. Without churn, the peer IDs are 1, 2, 3.
 pub fn slot_of(peer: u64) -> usize {
     match node_of(peer) {
         0 => peer as usize - 1,
@@ -43,28 +44,29 @@ pub fn slot_of(peer: u64) -> usize {
     }
 }
 
-/// An order on its way.
+/// A placement order in flight.
 #[derive(Clone)]
 pub struct Order {
     pub request: Arc<v1::SteerRequest>,
-    /// Whom it was sent to: nothing reaches a process that began later.
+    /// The recipient's process generation. A restarted process does not receive the order.
     pub process: u64,
 }
 
 pub struct Churn {
     pub state: ControlState,
     pub(super) controller: PlacementController,
-    /// Of the control group.
+    /// The control group's term.
     pub(super) term: u64,
-    /// What was said lately.
+    /// Recently broadcast orders.
     recent_orders: Vec<Arc<v1::SteerRequest>>,
-    /// Chance of all this, apart from that of everything else.
+    /// Random source for churn, separate from the rest of the simulation.
     pub(super) rng: Rng,
-    /// Chance of another number of copies, apart from it, so that runs without one stay what they were.
+    /// Separate random source for replication factor changes, so that they do not perturb other
+    /// runs.
     pub(super) factor_rng: Rng,
-    /// Fewest copies that were asked for since nothing was left to do.
+    /// Lowest replication factor requested since placement last converged.
     pub(super) min_voters: u32,
-    /// Moves that were placed.
+    /// Number of placement changes.
     pub moves: u64,
 }
 
@@ -96,7 +98,7 @@ impl Churn {
         }
     }
 
-    /// The peers that the group's log began with.
+    /// Returns the group's initial membership.
     pub fn initial_members() -> Membership {
         Membership {
             voters: (1..=3).map(|node| peer_id(node, 0)).collect(),
@@ -108,19 +110,19 @@ impl Churn {
         &self.state.groups[&GROUP]
     }
 
-    /// Votes that the group may have at least.
+    /// Returns the minimum number of voters that the group may have.
     pub fn min_voters(&self) -> usize {
         self.min_voters as usize
     }
 
-    /// How many copies there shall be.
+    /// Returns the desired replication factor.
     pub(super) fn factor(&self) -> u32 {
         self.state
             .cluster
             .map_or(FACTOR, |cluster| cluster.replication_factor)
     }
 
-    /// Nothing is left to do: by the plan, and by what the group's leader says.
+    /// Returns whether placement has converged, according to both the plan and the group's leader.
     pub fn is_settled(&self) -> bool {
         let groups = self.state.groups.iter();
         let mut settled = groups.map(|(id, placement)| self.controller.is_settled(*id, placement));
@@ -140,7 +142,7 @@ pub(super) fn row(node: u64) -> NodeRow {
 }
 
 impl World {
-    /// What the control group's leader does in a step.
+    /// Runs one step of the control group's leader.
     pub fn churn(&mut self) -> Result<(), String> {
         let Some(mut churn) = self.churn.take() else {
             return Ok(());
@@ -167,7 +169,7 @@ impl World {
         crate::world::EPOCH_MS + self.now * TICK_STEP_MS
     }
 
-    /// The leader looks, and what it decides is committed.
+    /// Reconciles placement and commits the resulting commands.
     fn reconcile_placement(&mut self, churn: &mut Churn, now: Instant) {
         churn.controller.update_settled(&churn.state, now);
         if churn.is_settled() {
@@ -197,7 +199,7 @@ impl World {
         let request = Arc::new(request);
         for node in addresses.keys() {
             self.send_order(*node, request.clone(), 0);
-            // Late, or a leader of yesterday speaks.
+            // Replay an old order, as if delayed or sent by a stale leader.
             if !self.faults_stopped && churn.rng.one_in(8) && !churn.recent_orders.is_empty() {
                 let of = churn.rng.below(churn.recent_orders.len() as u64) as usize;
                 let late = churn.rng.below(60);
@@ -221,7 +223,7 @@ impl World {
         }
     }
 
-    /// A node hears what it is told.
+    /// Delivers a placement order to a node.
     pub fn handle_order(&mut self, k: usize, order: Order) -> Result<(), String> {
         let replica = &mut self.replicas[k];
         let request = &order.request;
@@ -233,7 +235,7 @@ impl World {
         let own = k as u64 + 1;
         if !request.nodes.iter().any(|row| row.node == own) {
             if own <= request.highest_node {
-                // Removed: the process ends, and nobody starts it again.
+                // The node was removed, so its process exits for good.
                 self.note(|| format!("node {own} hears that it is gone"));
                 self.kill(k, u64::MAX, false, false);
                 self.replicas[k].dead = true;
@@ -312,7 +314,7 @@ impl World {
         self.start(k)
     }
 
-    /// A replica goes. Its vote must not be needed any more.
+    /// Destroys a replica. Fails if it is still a voter.
     fn destroy(&mut self, k: usize, peer: u64) -> Result<(), String> {
         self.note(|| format!("node {} gives up replica {peer}", k + 1));
         if self.model.latest_voters().contains(&peer) {
@@ -369,8 +371,8 @@ impl World {
         }
     }
 
-    /// The node that leads the control group: the one that should, or the first of the others once that one's disk is lost.
-    /// An election without the simulated Raft, which the control group has none of.
+    /// Returns the control group's leader: the preferred node, or the first live voter if that node
+    /// is dead. This replaces an election, since the control group has no simulated Raft.
     fn control_leader(&self, control: &v1::GroupOrder) -> u64 {
         let lives = |node: &u64| !self.replicas[*node as usize - 1].dead;
         let mut nodes = control.voters.iter().map(|peer| node_of(*peer));
@@ -380,7 +382,8 @@ impl World {
         }
     }
 
-    /// The control group's leader hears a node; one of yesterday does not count.
+    /// Passes a node's status report to the control group's leader. Reports for other terms are
+    /// ignored.
     pub fn handle_report(&mut self, node: u64, term: u64, report: Box<v1::SteerReport>) {
         let now = self.global_instant();
         if let Some(churn) = self.churn.as_mut().filter(|churn| churn.term == term) {

@@ -1,5 +1,5 @@
-//! The collector of a replica's log: the real one, one step at a time. Its moves reach the rows by the hand that applies,
-//! and count when these are written down.
+//! Drives the real log garbage collector step by step. Its body moves are applied by the apply
+//! worker and become durable when the state is flushed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +11,7 @@ use wal::{Location, LogReader, LogWriter, Segments};
 use crate::disk::DiskError;
 use crate::replica::LiveEntry;
 
-/// Where bodies lie by the last flush, of the only replica.
+/// Body locations of a single replica, as of the last flush.
 struct Index {
     replica: u32,
     places: Mutex<BTreeMap<u64, Location>>,
@@ -54,11 +54,11 @@ pub struct CollectorDriver {
     collector: Collector,
     index: Arc<Index>,
     segments: Segments,
-    /// Moves on their way to the rows.
+    /// Body moves waiting to be applied.
     pending_moves: VecDeque<MoveBatch>,
-    /// Pins of moves that the rows have, and that are not flushed.
+    /// Segment pins of moves that are applied but not flushed.
     pins: Vec<u64>,
-    /// The last moves that the rows have.
+    /// Number of the last applied batch of moves.
     moved: u64,
 }
 
@@ -73,7 +73,7 @@ impl CollectorDriver {
             replica,
             places: Mutex::default(),
         });
-        // Hasty and thorough: nearly every segment with something dead in it is worth it.
+        // Aggressive settings: collect nearly every segment that has dead data.
         let config = CollectConfig {
             threshold: Some(90),
             min_age_ms: 100,
@@ -98,7 +98,7 @@ impl CollectorDriver {
         *self.index.places() = places.collect();
     }
 
-    /// One step; true when it did something.
+    /// Runs one collector step. Returns `true` if it made progress.
     pub fn step(&mut self, now_ms: u64) -> Result<bool, DiskError> {
         let step = self.collector.step(now_ms);
         match step.map_err(|error| DiskError::Failed(error.to_string()))? {
@@ -121,7 +121,7 @@ impl CollectorDriver {
         Ok(true)
     }
 
-    /// What the hand that applies is to move.
+    /// Takes the pending body moves for the apply worker.
     pub fn moves(&mut self) -> Vec<Move> {
         let mut all = Vec::new();
         for moves in self.pending_moves.drain(..) {
@@ -132,7 +132,7 @@ impl CollectorDriver {
         all
     }
 
-    /// The rows are written down.
+    /// Tells the collector that the state was flushed.
     pub fn flushed(&mut self, live: &BTreeMap<u64, LiveEntry>, now_ms: u64) {
         self.publish(live);
         for pin in self.pins.drain(..) {
@@ -142,7 +142,7 @@ impl CollectorDriver {
             .on_durable(self.moved, by_segment(live), now_ms);
     }
 
-    /// Octets copied since the start.
+    /// Returns the bytes copied since the start.
     pub fn copied(&self) -> u64 {
         self.collector.copied_bytes
     }

@@ -1,21 +1,21 @@
-//! Where the members of a group must come to, once nothing goes wrong any more.
+//! Checks that group membership converges once faults stop.
 
 use std::collections::BTreeSet;
 
 use crate::churn::{Churn, FACTOR_MAX, slot_of};
 use crate::world::World;
 
-/// Calm steps in which every node that was added holds what it shall, and every one that was removed is gone.
+/// Fault-free steps allowed for added nodes to get their replicas and removed nodes to leave.
 const CONVERGE_STEPS: u64 = 9000;
 
 impl World {
-    /// Once nothing goes wrong, every group comes to where it shall be, nobody stays in a joint configuration, and whoever
-    /// was removed is gone.
+    /// Checks that every group reaches its placement, leaves any joint configuration and drops
+    /// removed nodes.
     pub fn converge(&mut self) -> Result<(), String> {
         if self.churn.is_none() {
             return Ok(());
         }
-        // Each voter may have to go, and its successor be sent the whole log.
+        // In the worst case every voter is replaced and each successor needs the whole log.
         let logs = u64::from(FACTOR_MAX) * self.model.committed();
         self.until(
             CONVERGE_STEPS + self.entry_steps(logs),

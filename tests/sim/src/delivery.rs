@@ -1,5 +1,6 @@
-//! Delivery nodes: the shipped rules (`lease`) and the shipped journal (`delivery::Journal`, in memory) with the simulator around
-//! them: clocks, streams, the word of who leads; crashes and power cuts at any point. [`crate::attempts`] has their work.
+//! Simulated delivery nodes, built on the production `lease` rules and an in-memory
+//! `delivery::Journal`. The simulator supplies clocks, streams, topology updates, crashes and power
+//! failures. [`crate::attempts`] simulates the SMTP attempts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::DerefMut;
@@ -21,52 +22,52 @@ use crate::settles::PendingSettle;
 use crate::streams::Link;
 use crate::world::{STEP_MS, World};
 
-/// Items that a node may have in hand for each queue node: so few that credit runs out.
+/// Leased items allowed per queue node. Small enough that credit runs out.
 const ITEMS_PER_QUEUE_NODE: u32 = 4;
-/// Steps between two looks at the time, on the average.
+/// Average steps between lease timer ticks.
 const TICK_INTERVAL: u64 = 3;
-/// Steps between two words of who leads, on the average.
+/// Average steps between topology updates.
 const TOPOLOGY_INTERVAL: u64 = 15;
-/// One death in so many is an orderly end.
+/// One in this many node exits is graceful.
 const GRACEFUL_EXIT_ONE_IN: u64 = 3;
-/// Steps for which a node that leaves waits for the outcome of what it settles.
+/// Steps that a departing node waits for its last settles.
 const SHUTDOWN_STEPS: u64 = 30;
-/// Steps after which a queue node that could not be reached is tried again.
+/// Steps before reconnecting to an unreachable queue node.
 const RECONNECT_AFTER: u64 = 4;
 
 pub struct Delivery {
-    /// Of its process.
+    /// Counts process restarts.
     incarnation: u64,
-    /// Of its kernel.
+    /// Counts machine reboots.
     boot: u64,
     pub leases: Leases,
     pub leased: LeasedItems,
     pub journal: Journal<MemoryFile>,
-    /// Its Lease streams, by the address of the queue node: also those to former leaders.
+    /// Lease streams by queue node address, including those to former leaders.
     pub links: BTreeMap<String, Link>,
-    /// Queue nodes that it wants a stream to.
+    /// Addresses of the queue nodes to connect to.
     wanted: Vec<String>,
     connect_at: u64,
-    /// What is between a handout and its results.
+    /// Delivery attempts in progress.
     pub attempts: BTreeMap<ItemId, Attempt>,
-    /// Results and releases on their way to the queue.
+    /// Results and releases waiting for the queue's response.
     pub settles: Vec<PendingSettle>,
     pub last_settle: u64,
-    /// Settles of before.
+    /// Past settle requests, kept for stale replays.
     pub past_settles: Vec<v1::SettleRequest>,
-    /// Who leads, as queue nodes told it.
+    /// The node's view of shard leadership.
     pub view: TopologyView,
-    /// Grants that the queue took back, as it heard.
+    /// Lease grants that the node knows were revoked.
     pub revoked_grants: BTreeSet<(ItemId, u64)>,
-    /// It ends in order, then.
+    /// The step at which a graceful shutdown completes.
     leaves_at: Option<u64>,
     pub down_until: u64,
     pub paused_until: u64,
-    /// It settles nothing until then.
+    /// The node sends no settles until this step.
     pub mute_until: u64,
-    /// 1/1000 step.
+    /// Clock speed, in thousandths of a step per step.
     clock_rate: u64,
-    /// Time that passed in leaps, steps.
+    /// Steps skipped by fast-forwarding.
     pub skipped_steps: u64,
 }
 
@@ -99,13 +100,13 @@ impl Delivery {
         }
     }
 
-    /// Its monotonic clock.
+    /// Returns the node's monotonic time.
     fn instant(&self, origin: Instant, now: u64) -> Instant {
         let ms = (now + self.skipped_steps) * STEP_MS * self.clock_rate / 1000;
         origin + Duration::from_millis(ms)
     }
 
-    /// Who it is, at the beginning of a stream.
+    /// Returns the hello that identifies the node on a new stream.
     pub fn hello(&self, d: usize) -> v1::LeaseHello {
         v1::LeaseHello {
             node: format!("delivery-{d}"),
@@ -115,12 +116,12 @@ impl Delivery {
         }
     }
 
-    /// Whom it takes for the leader.
+    /// Returns the replica that the node believes is the leader.
     fn leader(&self) -> Option<usize> {
         self.view.known_leader(SHARD)?.parse().ok()
     }
 
-    /// Nothing goes wrong any more.
+    /// Clears the node's injected faults.
     pub fn clear_faults(&mut self, now: u64) {
         self.mute_until = 0;
         self.paused_until = self.paused_until.min(now);
@@ -166,7 +167,7 @@ impl World {
             if self.rng.one_in(TICK_INTERVAL) {
                 self.tick_leases(d, Vec::new());
             }
-            // Its tasks have no order among them.
+            // Skip at random, because the node's tasks run in no fixed order.
             if !self.rng.one_in(4) {
                 self.attempt(d)?;
             }
@@ -179,7 +180,7 @@ impl World {
         self.deliveries[d].instant(self.origin, self.now)
     }
 
-    /// The rules have their turn, after whatever came.
+    /// Ticks the lease state machine and executes its effects, after the given `effects`.
     pub fn tick_leases(&mut self, d: usize, mut effects: Vec<Effect>) {
         let now = self.delivery_now(d);
         let node = &mut self.deliveries[d];
@@ -256,7 +257,7 @@ impl World {
         Ok(())
     }
 
-    /// A queue node tells whom it takes for the leader.
+    /// Sends a random queue node's view of the leader to a client.
     pub fn send_topology(&mut self, to: Actor) {
         let k = self.rng.below(self.replicas.len() as u64) as usize;
         if self.replicas[k].paused_until > self.now {
@@ -302,7 +303,7 @@ impl World {
         node.wanted = node.leases.topology(&leaders, self.replicas.len());
     }
 
-    /// Opens the streams that are wanted and not there.
+    /// Opens a missing Lease stream, if any.
     fn connect(&mut self, d: usize) {
         let node = &self.deliveries[d];
         if node.connect_at > self.now {
@@ -317,8 +318,9 @@ impl World {
         }
     }
 
-    /// A process dies: its journal holds the replies and the final dots, and a same kernel proves that it is dead. A power cut
-    /// takes of the journal what was not synced. A final dot without a reply may have been taken.
+    /// Kills a delivery node. Its journal keeps replies and final dots, and an unchanged boot ID
+    /// proves that the old process is dead. A power failure also loses unsynced journal data. A
+    /// final dot without a reply may have been accepted.
     fn crash_delivery_node(&mut self, d: usize) -> Result<(), String> {
         let power = self.rng.one_in(4);
         let until = self.now + 5 + self.rng.below(200);
@@ -352,7 +354,7 @@ impl World {
             let Some((token, results)) = attempt.decided_results() else {
                 continue;
             };
-            // It may have come under another grant since.
+            // The item may have been granted again since.
             let held = before.leased.get(*item).map(|held| held.token);
             for token in [Some(token), held].into_iter().flatten() {
                 self.lose_results((*item, token), results, &replay);

@@ -1,5 +1,6 @@
-//! A replica's disk: writes in order, late, and a crash loses all that was not flushed. What is said to be durable is
-//! kept here as a model; with the real log beneath it, the two are held against each other at every read and start.
+//! A simulated replica disk. Writes complete in order, with a delay, and a crash loses unflushed
+//! ones. Durable data is kept as a model, which is compared with the real log, if there is one, at
+//! every read and start.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -18,43 +19,45 @@ pub struct StoredEntry {
     pub data: Bytes,
 }
 
-/// Why nothing became durable.
+/// Why a disk operation failed.
 pub enum DiskError {
     /// The disk failed: the replica stops for good.
     Failed(String),
-    /// The power failed in the middle.
+    /// Power failed during the operation.
     PowerLoss,
-    /// There is no room for what cannot wait: the process ends, and begins again later.
+    /// No space for an urgent write. The process exits and restarts later.
     NoRoom,
-    /// The simulation or the log is wrong.
+    /// A bug in the simulation or the log.
     InvariantViolated(String),
 }
 
-/// Marks the locations of copies: no term is so high.
+/// Flag that marks the locations of snapshot bodies. No real term has this bit set.
 const SNAPSHOT_BODY_FLAG: u64 = 1 << 63;
 
-/// A write that is durable: its number, and where its entries lie.
+/// A completed write: its number and the locations of its entries.
 pub type CompletedWrite = (u64, Vec<(u64, Location)>);
 
 #[derive(Default)]
 pub struct Disk {
-    /// By index - 1. `None`: a lying disk lost it.
+    /// Entries by index - 1. `None` if a faulty disk lost the entry.
     entries: Vec<Option<StoredEntry>>,
     hard_state: HardState,
-    /// Logical truncation; the octets stay, as they would in an older generation.
+    /// Index and term of the logical truncation point. The bytes remain, as they would in an older
+    /// generation.
     truncated: (u64, u64),
-    /// Bodies that came with snapshots, by what their locations say.
+    /// Bodies received in snapshots, keyed by location.
     copies: BTreeMap<(u64, u64), StoredEntry>,
-    /// Submitted, not durable.
+    /// Writes that are submitted but not durable.
     pub queue: VecDeque<WriteTask>,
-    /// The real code beneath.
+    /// The real log under the model, if enabled.
     pub real: Option<RealLog>,
-    /// No room for the front of `queue`.
+    /// The first write in `queue` is blocked for lack of space.
     pub no_room: bool,
 }
 
 impl Disk {
-    /// Makes up to `most` of the oldest writes durable. `lie`: reports them and loses them.
+    /// Makes up to `most` of the oldest writes durable. With `lie`, reports them as durable but
+    /// loses them.
     pub fn flush(&mut self, most: usize, lie: bool) -> Result<Vec<CompletedWrite>, DiskError> {
         let count = most.min(self.queue.len());
         let mut tasks: Vec<WriteTask> = self.queue.drain(..count).collect();
@@ -77,7 +80,7 @@ impl Disk {
         })
     }
 
-    /// The model holds it from now on.
+    /// Applies a write to the model.
     fn adopt(&mut self, task: &WriteTask, lie: bool) -> Result<(), String> {
         if let Some(new) = task.hard_state {
             let old = self.hard_state;
@@ -121,13 +124,14 @@ impl Disk {
         (task.number, task.entries.iter().map(place).collect())
     }
 
-    /// The log begins after a snapshot, and holds nothing before it.
+    /// Resets the log to start after a snapshot.
     pub fn begin_at(&mut self, begin: (u64, u64)) {
         self.entries = vec![None; begin.0 as usize];
         self.truncated = begin;
     }
 
-    /// A start completes what a crash came into: the log begins at the snapshot whose rows are there.
+    /// Completes a snapshot installation that a crash interrupted, by resetting the log to the
+    /// installed snapshot.
     pub fn finish_install(
         &mut self,
         begin: (u64, u64),
@@ -147,14 +151,14 @@ impl Disk {
         Ok(())
     }
 
-    /// The node gives its replica up: the log, if it is a real one, stays with what it holds for nobody.
+    /// Removes the node's replica. A real log keeps the data as garbage.
     pub fn remove_replica(&mut self) {
         if let Some(real) = &mut self.real {
             real.remove_replica();
         }
     }
 
-    /// The node is given another replica, for which nothing was written yet. What the log calls it.
+    /// Assigns a new, empty replica to the node. `group` is its ID in the log.
     pub fn assign_replica(&mut self, group: u32) {
         let mut real = self.real.take();
         if let Some(real) = &mut real {
@@ -166,17 +170,17 @@ impl Disk {
         };
     }
 
-    /// The last entry that is durable, or is part of the snapshot that the log begins with.
+    /// Returns the index of the last entry that is durable or covered by the snapshot.
     pub fn last(&self) -> u64 {
         self.entries.len() as u64
     }
 
-    /// Part of a snapshot that the log begins with.
+    /// Returns whether `index` is covered by the snapshot at the start of the log.
     pub fn covers(&self, index: u64) -> bool {
         index <= self.truncated.0 && self.get(index).is_none()
     }
 
-    /// Keeps bodies that came with a snapshot; where they lie.
+    /// Stores the bodies of a snapshot and returns their locations.
     pub fn store_snapshot_bodies(
         &mut self,
         snapshot: u64,
@@ -208,12 +212,12 @@ impl Disk {
         at
     }
 
-    /// What is durable at an index.
+    /// Returns the durable entry at `index`.
     pub fn get(&self, index: u64) -> Option<&StoredEntry> {
         self.entries.get(index as usize - 1)?.as_ref()
     }
 
-    /// What lies at a location, if it is still that entry.
+    /// Reads the entry at a location, unless the location is stale.
     pub fn read(&self, index: u64, at: Location) -> Option<StoredEntry> {
         match &self.real {
             Some(real) => real.read(index, at),
@@ -238,7 +242,7 @@ impl Disk {
         }
     }
 
-    /// The replica is idle: old segments go in which nothing lives, and the log says what it must.
+    /// Runs idle maintenance: releases old segments without live bodies and writes the log's marks.
     pub fn run_maintenance(&mut self, live: &BTreeSet<u64>) -> Result<(), DiskError> {
         match &mut self.real {
             Some(real) => real.run_maintenance(live),
@@ -246,7 +250,8 @@ impl Disk {
         }
     }
 
-    /// The process is gone, and with `power` all that was not flushed. `in_write`: in the middle of a write.
+    /// Simulates a process crash. `power` also loses unflushed data, and `in_write` crashes during
+    /// a write.
     pub fn crash(&mut self, rng: &mut Rng, power: bool, in_write: bool) {
         self.no_room = false;
         let waiting: Vec<WriteTask> = self.queue.drain(..).collect();
@@ -255,7 +260,7 @@ impl Disk {
         }
     }
 
-    /// What a start finds.
+    /// Returns the log state recovered at startup.
     pub fn recovered(
         &mut self,
         rng: &mut Rng,
@@ -288,7 +293,8 @@ impl Disk {
         }
     }
 
-    /// What was durable must be there; what was on its way may be; nothing else is.
+    /// Checks the recovered log. It must contain all durable writes, may contain in-flight writes,
+    /// and nothing else.
     fn reconcile(&mut self, found: &RecoveredGroup, in_flight: &[WriteTask]) -> Result<(), String> {
         let (old, new) = (self.hard_state, found.hard_state);
         let written = |state: HardState| {
@@ -300,7 +306,7 @@ impl Disk {
         if (new.term, new.vote) != (old.term, old.vote) && !written(new) {
             return Err(format!("the log comes back with {new:?}, and had {old:?}"));
         }
-        // A snapshot's log took the place of the old one.
+        // A snapshot reset replaced the old log.
         let reset = in_flight.iter().filter_map(|task| task.reset).next_back();
         if let Some(begin) = reset.filter(|begin| found.truncated.0 >= begin.0) {
             self.begin_at(begin);
@@ -353,7 +359,7 @@ impl Disk {
     }
 }
 
-/// Term and index name the entry, so that a stale location is noticed.
+/// Encodes term and index in the location, so that stale locations are detected.
 fn location(index: u64, stored: &StoredEntry) -> Location {
     Location {
         segment: stored.term,

@@ -1,4 +1,4 @@
-//! What goes wrong, step by step.
+//! Injects faults at each simulation step.
 
 use queue::Rows;
 use replica::node::Input;
@@ -7,13 +7,13 @@ use crate::churn::slot_of;
 use crate::net::{Actor, Packet};
 use crate::world::World;
 
-/// An hour, ms.
+/// One hour in milliseconds.
 const HOUR_MS: i64 = 3_600_000;
-/// Longer than any gap that cluster time follows, ms.
+/// A month in milliseconds: longer than any clock jump that cluster time follows.
 const MONTH_MS: i64 = 720 * HOUR_MS;
-/// Steps after which a replica that stood still hears its peers again, at most.
+/// Maximum extra steps before a resumed replica receives its peers' messages.
 const PEER_DELAY_MAX: u64 = 40;
-/// Steps for which a write may find no room before the process starts again, as a real one does.
+/// Steps that a write may be blocked on a full disk before the process restarts, as in production.
 const DISK_FULL_TIMEOUT_STEPS: u64 = 500;
 
 impl World {
@@ -31,7 +31,7 @@ impl World {
                 0 => Actor::Edge(self.random_index(self.edges.len())),
                 _ => Actor::Delivery(self.random_index(self.deliveries.len())),
             };
-            // Below and above what a lease session lives.
+            // The range spans the lease session TTL.
             let until = self.now + self.rng.within(30, 900);
             self.net.isolate(client, until);
             self.note(|| format!("{client:?} is cut off until {until}"));
@@ -67,7 +67,7 @@ impl World {
         }
         if self.rng.chance(faults.hang_disk) {
             let k = self.random_index(count);
-            // Up to a minute: below and above what a replica bears.
+            // Up to a minute, which spans the replica's hung-disk timeout.
             self.replicas[k].hung_until = self.now + self.rng.within(30, 3500);
             self.note(|| format!("the disk of replica {} hangs", k + 1));
         }
@@ -102,12 +102,13 @@ impl World {
             self.replicas[k].paused_until = until;
             self.note(|| format!("replica {} stands still until {until}", k + 1));
         }
-        // A shard without an entry has no earlier time by which to notice a jump.
+        // An empty shard has no earlier time from which to detect a jump.
         if self.rng.chance(self.faults.all_walls_jump) && self.model.rows.shard().time.0 > 0 {
             let shift = [0, MONTH_MS, MONTH_MS, -MONTH_MS][self.random_index(4)];
             self.shift_wall_clocks(shift);
         }
-        // One clock at a time lies, and only when all know each other's: of two clocks nobody can tell the right one.
+        // Skew only one clock at a time, and only once all replicas know each other's clocks. With
+        // two clocks, the correct one cannot be identified.
         let known = self
             .replicas
             .iter()
@@ -116,7 +117,8 @@ impl World {
             let last = self.skewed_replica.take();
             if let Some(last) = last {
                 self.replicas[last].wall_offset = self.wall_shift + self.rng.below(3000) as i64;
-                // And the others hear of it: what they remember must not be a second lie.
+                // Update the peers' readings too, so that a stale one does not act as a second
+                // skewed clock.
                 let (peer, wall) = (last as u64 + 1, self.replicas[last].wall(self.now));
                 for replica in &mut self.replicas {
                     let clock = replica.clock(self.now);
@@ -146,13 +148,14 @@ impl World {
         self.note(|| format!("all wall clocks jump by {step} ms"));
     }
 
-    /// Steps for which somebody stands still: often longer than an election takes, sometimes several times as long as a lease session lives.
+    /// Returns a random pause length in steps. It often exceeds an election, and sometimes several
+    /// lease session TTLs.
     pub fn random_pause_steps(&mut self) -> u64 {
         let most = if self.rng.one_in(3) { 900 } else { 200 };
         self.rng.within(20, most)
     }
 
-    /// There is room again on a replica's disk.
+    /// Frees the injected space usage on a replica's disk.
     pub fn free_disk_space(&mut self, k: usize) {
         if self.replicas[k].full_until == 0 {
             return;
@@ -163,7 +166,7 @@ impl World {
         }
     }
 
-    /// A process dies; with `power` the machine does.
+    /// Crashes a replica's process, or with `power` its machine.
     pub fn kill(&mut self, k: usize, until: u64, power: bool, in_write: bool) {
         self.trace.fold_all(&[k as u64, until, power.into()]);
         self.note(|| {
@@ -175,7 +178,8 @@ impl World {
         self.proposals[k].clear();
     }
 
-    /// A write that finds no room for too long: the process starts again without it.
+    /// Restarts a replica whose write has been blocked on a full disk for too long. The write is
+    /// lost.
     pub fn restart_if_disk_stays_full(&mut self, k: usize) {
         let replica = &mut self.replicas[k];
         if !replica.disk.no_room {
@@ -189,10 +193,11 @@ impl World {
         }
     }
 
-    /// Whoever stands still hears nothing before he goes on; then all of it.
+    /// Returns the step until which a packet must wait because its recipient is paused.
     pub fn recipient_paused_until(&mut self, packet: &Packet) -> Option<u64> {
         let until = match packet {
-            // Its peers come to it a little later than its clients: one that led takes itself for the leader meanwhile.
+            // Peer messages arrive slightly after client messages, so a former leader briefly
+            // believes that it still leads.
             Packet::Raft(message) => match self.replicas[slot_of(message.to)].paused_until {
                 until if until > self.now => until + self.rng.below(PEER_DELAY_MAX),
                 until => until,

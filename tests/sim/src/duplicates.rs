@@ -1,18 +1,18 @@
-//! What remote servers took, and why something was taken twice: each second delivery has a cause that SMTP or a crash
-//! forces, or the run fails.
+//! Tracks what remote servers accepted. Every duplicate delivery must have a cause forced by SMTP
+//! or a crash, or the run fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use queue::{ItemId, LeaseSessionId, LeaseToken, RecipientId};
 
-/// Why a remote server may be sent the same item again.
+/// A legitimate cause of a duplicate delivery.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum DuplicateCause {
     /// The delivery node died after the final dot, before it had the reply.
     DiedPastDot,
-    /// The power failed after the reply, and the journal with it, before its settle was committed.
+    /// A power failure erased the journal after the reply, before the settle was committed.
     LostJournal,
-    /// The node kept the reply, but its lease session ran out before its settle was committed.
+    /// The node had the reply, but its lease session expired before the settle was committed.
     SessionExpired,
 }
 
@@ -22,33 +22,33 @@ struct Acceptance {
     token: LeaseToken,
     duplicate_cause: Option<DuplicateCause>,
     settled: bool,
-    /// The remote server tells the sender of it.
+    /// The remote server took over responsibility for the DSN.
     dsn_passed: bool,
 }
 
-/// What the queue may know of a recipient that a remote server took.
+/// Summary of a recipient's acceptance by remote servers.
 #[derive(Clone, Copy, Debug)]
 pub struct AcceptanceSummary {
-    /// It may have known nothing of it, or too late.
+    /// The queue may have learned of the acceptance too late, or never.
     pub in_doubt: bool,
-    /// The remote server tells the sender of it.
+    /// The remote server took over responsibility for the DSN.
     pub dsn_passed: bool,
 }
 
-/// All that remote servers said 250 to.
+/// All recipients that remote servers accepted with 250.
 #[derive(Default)]
 pub struct Deliveries {
     acceptances: BTreeMap<RecipientId, Vec<Acceptance>>,
-    /// Lease sessions that ended; by their time to live?
+    /// Ended lease sessions, and whether each one expired.
     ended: BTreeMap<LeaseSessionId, bool>,
-    /// Grants that a late success of another node ended.
+    /// Lease grants revoked by another node's late success.
     revoked: BTreeSet<(ItemId, LeaseSessionId)>,
-    /// Second deliveries by cause.
+    /// Number of duplicate deliveries by cause.
     pub duplicates: BTreeMap<DuplicateCause, u64>,
 }
 
 impl Deliveries {
-    /// `None`: no remote server took it.
+    /// Returns a recipient's acceptance summary, or `None` if no remote server accepted it.
     pub fn taken(&self, recipient: RecipientId) -> Option<AcceptanceSummary> {
         let taken = self.acceptances.get(&recipient)?;
         let late = |it: &Acceptance| self.ended.get(&it.session) == Some(&true);
@@ -61,7 +61,8 @@ impl Deliveries {
         })
     }
 
-    /// A remote server took it for a recipient. `duplicate_cause`: the node will never know.
+    /// Records that a remote server accepted a recipient. `duplicate_cause` is set if the node will
+    /// never learn of it.
     pub fn accepted(
         &mut self,
         recipient: RecipientId,
@@ -71,7 +72,7 @@ impl Deliveries {
     ) -> Result<(), String> {
         let taken = self.acceptances.entry(recipient).or_default();
         let ran_out = |session| self.ended.get(session).copied().unwrap_or(false);
-        // Its reply was so long in coming that another node had the item before.
+        // The reply was so slow that the session expired and another node got the item first.
         let late = ran_out(&session);
         for before in taken.iter() {
             let ran_out = late || ran_out(&before.session) && !before.settled;
@@ -94,7 +95,7 @@ impl Deliveries {
         Ok(())
     }
 
-    /// Power failed at a node: what its journal had of this grant is lost.
+    /// Records that a power failure erased a node's journal entries for this lease grant.
     pub fn journal_lost(&mut self, item: ItemId, token: LeaseToken) {
         self.each(item, token, |taken| {
             if !taken.settled {
@@ -103,7 +104,8 @@ impl Deliveries {
         });
     }
 
-    /// A settle of this grant stands in the log: from now on there is no excuse, unless it came too late.
+    /// Records that a settle of this lease grant is committed. Later duplicates are errors, unless
+    /// the session had already expired.
     pub fn settled(&mut self, item: ItemId, token: LeaseToken) {
         let ended = &self.ended;
         for taken in item_acceptances(&mut self.acceptances, item) {
@@ -118,7 +120,7 @@ impl Deliveries {
         }
     }
 
-    /// A late success ended the grant of another node, which may not know of it yet.
+    /// Records that a late success revoked another node's lease grant. That node may not know yet.
     pub fn revoked(&mut self, item: ItemId, session: LeaseSessionId) {
         self.revoked.insert((item, session));
     }
@@ -127,7 +129,7 @@ impl Deliveries {
         self.revoked.contains(&(item, session))
     }
 
-    /// A node keeps an item over its own restart, under a new lease session and number.
+    /// Records that a restarted node kept an item under a new lease session and token.
     pub fn transfer_grant(
         &mut self,
         item: ItemId,
@@ -151,7 +153,7 @@ impl Deliveries {
     }
 }
 
-/// Of all recipients of an item.
+/// Iterates over the acceptances of all of an item's recipients.
 fn item_acceptances(
     taken: &mut BTreeMap<RecipientId, Vec<Acceptance>>,
     item: ItemId,

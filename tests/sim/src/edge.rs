@@ -1,6 +1,6 @@
-//! Edges: what they send, when they ask again and what their clients hear is decided by the code that ships (`edge::append_core`,
-//! `proto::client::AppendRetryState`). An edge that dies forgets what it had on the way; its client sends it anew, under another id, which is no
-//! business of the queue.
+//! Simulated edges. Requests, retries and client replies come from production code
+//! (`edge::append_core`, `proto::client::AppendRetryState`). A crashed edge forgets its in-flight
+//! messages; a client's resend has a new ID and looks like new mail to the queue.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,38 +17,38 @@ use crate::net::{Actor, Ask, Call, Packet};
 use crate::serve::SHARD;
 use crate::world::{EPOCH_MS, STEP_MS, World};
 
-/// Steps without an answer after which a stream counts as broken.
+/// Steps without a response after which a stream counts as broken.
 const RESPONSE_TIMEOUT_STEPS: u64 = 60;
-/// Messages on their way from one edge.
+/// Maximum in-flight messages per edge.
 const OUTSTANDING: usize = 4;
-/// Chunks of a big message at most.
+/// Maximum chunks of a large message.
 const CHUNKS_MAX: u64 = 6;
-/// Steps after which an answered id may come again at most.
+/// Maximum steps after which an acknowledged request may be replayed.
 const LATE_MAX: u64 = 700;
-/// Steps between two words of who leads, on the average.
+/// Average steps between topology updates.
 const TOPOLOGY_INTERVAL: u64 = 20;
 
-/// A message on its way from an edge.
+/// A message that an edge is appending.
 struct PendingAppend {
     place: Placement,
     draft: Draft,
-    /// The request that has no outcome yet.
+    /// The pending request.
     call: Call,
     what: What,
     append: AppendRetryState,
-    /// A try waits for its answer.
+    /// Whether an attempt is waiting for its response.
     awaiting_response: bool,
     retry_at: u64,
-    /// The client goes away when so many chunks are left.
+    /// The client disconnects when this many chunks remain.
     abandoned_at: Option<usize>,
 }
 
 #[derive(Default)]
 pub struct Edge {
     pending: BTreeMap<Ulid, PendingAppend>,
-    /// What was answered and comes again, as a request does that was held up: (step, which).
+    /// Acknowledged requests to replay as delayed duplicates, each with its due step.
     late: Vec<(u64, Call, What)>,
-    /// Who leads, as queue nodes told it.
+    /// The edge's view of shard leadership.
     view: TopologyView,
 }
 
@@ -100,7 +100,7 @@ impl World {
         self.origin + Duration::from_millis((self.now + self.skipped_steps) * STEP_MS)
     }
 
-    /// A client has a message.
+    /// Starts appending a new client message.
     fn begin(&mut self, e: usize) {
         let true_ms = EPOCH_MS + (self.now + self.skipped_steps) * STEP_MS;
         let wall = true_ms.saturating_add_signed(self.wall_shift);
@@ -123,7 +123,7 @@ impl World {
         self.send_next(e, place, draft, abandoned_at);
     }
 
-    /// The next request of a message.
+    /// Schedules the next request of a message.
     fn send_next(
         &mut self,
         e: usize,
@@ -154,7 +154,7 @@ impl World {
 
     fn try_again(&mut self, e: usize, mut sending: PendingAppend) {
         if std::mem::take(&mut sending.awaiting_response) {
-            // Its stream broke.
+            // No response arrived, so treat the stream as broken.
             let ended = sending.append.handle_reply(Reply::Unknown);
             sending.append.tries.next_retry();
             if let Some(result) = ended {
@@ -172,7 +172,7 @@ impl World {
         self.edges[e].pending.insert(sending.place.id, sending);
     }
 
-    /// Asks a queue node, or anybody.
+    /// Sends an append request to `target`, or to a random queue node if `target` is empty.
     fn send_append(&mut self, e: usize, call: Call, what: What, target: &str) {
         let what = match AppendKind::from_wire(Some(what)) {
             Ok(what) => what,
@@ -190,7 +190,7 @@ impl World {
         self.net.send(self.now, &mut self.rng, packet);
     }
 
-    /// A queue node answered.
+    /// Handles a queue node's response.
     pub fn handle_append_response(&mut self, e: usize, call: Call, answer: v1::AppendAnswer) {
         let (Call::Append { id } | Call::Chunk { id, .. }) = call else {
             return;
@@ -198,7 +198,7 @@ impl World {
         let Some(mut sending) = self.edges[e].pending.remove(&id) else {
             return;
         };
-        // An answer to a try that was given up comes too late.
+        // Ignore responses to abandoned attempts.
         if sending.call == call && sending.awaiting_response {
             sending.awaiting_response = false;
             if let Some(result) = sending.append.handle_reply(Reply::Answer(answer)) {
@@ -210,7 +210,7 @@ impl World {
         self.edges[e].pending.insert(id, sending);
     }
 
-    /// A request has its outcome: the next one goes out, or the client hears of the whole.
+    /// Handles a request's outcome: sends the next chunk, or finishes the message.
     fn conclude(&mut self, e: usize, sending: PendingAppend, result: AppendResult) {
         let PendingAppend { place, draft, .. } = sending;
         if let Call::Chunk { .. } = sending.call {
@@ -222,7 +222,7 @@ impl World {
         }
         match outcome(place.id, result) {
             Outcome::Queued(id) => {
-                // From now on nobody else has it.
+                // From here on, the queue has the only copy.
                 self.model.acked.insert(id);
                 if !self.no_new_mail && self.rng.chance(self.faults.late_retry) {
                     let at = self.now + self.rng.below(LATE_MAX);
@@ -233,7 +233,7 @@ impl World {
         }
     }
 
-    /// Nothing more comes of a message. It is said once.
+    /// Tells the queue to discard a partial upload, without retries.
     fn abandon(&mut self, e: usize, draft: &Draft) {
         if let Some((place, what)) = draft.outgoing.abandon() {
             self.send_append(e, Call::Abandon { id: place.id }, what, "");

@@ -1,4 +1,4 @@
-//! A person looks at what is held, lets it go, and holds other mail.
+//! Simulates an administrator who releases held mail and holds other mail.
 
 use leader::item_ref;
 use proto::v1;
@@ -8,9 +8,10 @@ use crate::net::{Actor, Call};
 use crate::serve::SHARD;
 use crate::world::World;
 
-/// Steps between two looks, on the average; once all is calm somebody waits for it.
+/// Average steps between admin actions, during faults and afterwards. The second is shorter,
+/// because the run then waits for held mail.
 const INTERVALS: [u64; 2] = [150, 30];
-/// Items that one look is about at most.
+/// Maximum items per admin action.
 const BATCH_MAX: usize = 16;
 
 impl World {

@@ -1,4 +1,5 @@
-//! Every replica derives the same events, also when it applies an entry again, and they account for all queued mail.
+//! Every replica derives the same events, also when it applies an entry again, and they account for
+//! all queued mail.
 
 use events::{Event, Ledger};
 use queue::{ItemId, MemoryRows, Rows};
@@ -11,7 +12,8 @@ pub struct History {
 }
 
 impl History {
-    /// Checks the events that a replica derived. `rows` are the model's, which has applied the entry.
+    /// Checks the events that a replica derived. `rows` are the model's, which has applied the
+    /// entry.
     pub fn check(
         &mut self,
         index: u64,

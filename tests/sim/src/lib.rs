@@ -1,5 +1,6 @@
-//! A whole shard in one thread and virtual time: real Raft groups and the real state machine over simulated disks,
-//! network, edges and delivery nodes. One seed of one profile is one run; see tests/README.md.
+//! Deterministic simulation of a whole shard, on one thread in virtual time. Real Raft groups and
+//! the real state machine run over simulated disks, network, edges and delivery nodes. A seed and a
+//! profile define one run; see `tests/README.md`.
 
 mod actions;
 mod attempts;

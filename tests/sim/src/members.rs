@@ -1,4 +1,4 @@
-//! Who the members of the group are, and what must be true of them.
+//! Tracks Raft group membership and checks its invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,12 +7,13 @@ use replica::node::Membership;
 use crate::churn::{Churn, slot_of};
 use crate::world::World;
 
-/// Entries that a learner may lack when its promotion is applied: what counts as caught up, and what was proposed in the
-/// meantime.
+/// Entries that a learner may lack when its promotion is applied: the catch-up threshold plus
+/// entries proposed since.
 const PROMOTION_LAG_MAX: u64 = 150;
 
 impl World {
-    /// The members changed, for all: never fewer votes than copies, and nobody votes who lacks what is committed.
+    /// Checks a membership change: the voters must not drop below the replication factor, and new
+    /// voters must be caught up.
     pub fn members_changed(
         &mut self,
         k: usize,
@@ -51,12 +52,12 @@ impl World {
     }
 }
 
-/// The configurations of the log, as they are committed.
+/// The committed membership configurations, by log index.
 #[derive(Default)]
 pub struct Configurations(BTreeMap<u64, Membership>);
 
 impl Configurations {
-    /// One, as a replica is handed it; true: for the first time.
+    /// Records a configuration seen by a replica. Returns `true` if it is new.
     pub fn add(&mut self, index: u64, members: &Membership) -> Result<bool, String> {
         let sorted = sorted(members);
         match self.0.get(&index) {
@@ -71,7 +72,7 @@ impl Configurations {
         }
     }
 
-    /// Everybody with a vote, in both halves of a joint configuration.
+    /// Returns all current voters, from both halves of a joint configuration.
     pub fn latest_voters(&self) -> BTreeSet<u64> {
         let first = Churn::initial_members();
         let latest = self.0.values().next_back().unwrap_or(&first);

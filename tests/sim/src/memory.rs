@@ -1,4 +1,4 @@
-//! A delivery node's journal in memory: what survives its process, and what a power cut leaves.
+//! In-memory storage for a delivery node's journal, which models crashes and power failures.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use delivery::JournalStorage;
 
 use crate::rng::Rng;
 
-/// A file that is synced only when it is written anew.
+/// An in-memory file that is synced only when it is replaced.
 #[derive(Default)]
 pub struct MemoryFile {
     bytes: Vec<u8>,
@@ -19,7 +19,7 @@ impl MemoryFile {
         &self.bytes
     }
 
-    /// What was synced, and some of the rest.
+    /// Returns the synced bytes plus a random prefix of the rest.
     pub fn after_power_cut(&self, rng: &mut Rng) -> Vec<u8> {
         let unsynced = self.bytes.len() - self.synced;
         let kept = match rng.one_in(2) {

@@ -1,5 +1,5 @@
-//! The mail of a simulation: what clients give to edges. Every message has a body of its own; its recipients belong to several owners, and
-//! their senders want to hear of different ends.
+//! Generates the simulation's mail. Each message has a unique body, recipients of several tenants
+//! and varying DSN requests.
 
 use std::collections::VecDeque;
 
@@ -13,18 +13,19 @@ use queue::{RecipientResult, Verdict};
 
 use crate::rng::Rng;
 
-/// Octets of a chunk of a big message: within a sector of the disk, or over some of them.
+/// Chunk sizes of a large message, in bytes: within one disk sector, or across several.
 const CHUNK_SIZES: [usize; 2] = [700, 5000];
-/// Recipients of a message at most.
+/// Maximum recipients per message.
 const RECIPIENTS_MAX: u64 = 5;
-/// One recipient in so many is not as usual: its sender says what it wants to hear.
+/// One in this many recipients has a NOTIFY parameter.
 const NOTIFY_ONE_IN: u64 = 3;
-/// One message in so many has nobody who hears of it.
+/// One in this many messages has a null return path.
 const NULL_PATH_ONE_IN: u64 = 12;
-/// One message in so many may go to a domain whose mail is held.
+/// One in this many messages may address the domain whose mail is held.
 const HELD_ONE_IN: u64 = 8;
 
-/// Domains, the tenant that takes mail for each, its class, and who had the right to send there; the last one's mail is held.
+/// Recipient domains with their tenant, class and authorized principal. Mail to the last one is
+/// held.
 const DOMAINS: [(&str, &str, &str, Option<&str>); 4] = [
     ("one.example", "one", "default", None),
     ("two.example", "two", "default", Some("shop")),
@@ -32,7 +33,7 @@ const DOMAINS: [(&str, &str, &str, Option<&str>); 4] = [
     ("held.example", "two", "bulk", None),
 ];
 
-/// On whose account mail to an address is taken.
+/// Returns the tenant, class and principal under which mail to `address` is accepted.
 pub fn admission(address: &str) -> Option<Admission> {
     let (_, domain) = address.rsplit_once('@')?;
     let found = DOMAINS.iter().position(|known| known.0 == domain)?;
@@ -52,12 +53,13 @@ pub struct Draft {
     trace: [u64; 3],
     header_bytes: usize,
     pub outgoing: Outgoing,
-    /// What is still to be sent: chunks, and last what comes with the final dot.
+    /// Data still to send: the chunks, then the piece that accompanies the final dot.
     pub pieces: VecDeque<Bytes>,
 }
 
 impl Draft {
-    /// Its content tells of `number`, and comes in `chunks` (0: at once). `split_parts`: the queue keeps the parts of messages apart.
+    /// Creates message `number`, split into `chunks` chunks (0 for none). `split_parts` means that
+    /// the queue stores message parts separately.
     pub fn new(
         number: u64,
         chunks: usize,
@@ -103,7 +105,7 @@ impl Draft {
         }
     }
 
-    /// Its id is drawn.
+    /// Assigns the message's ID and shard.
     pub fn assign_id(&mut self, place: Placement) {
         if let Some(first) = self.pieces.front_mut() {
             let mut bytes = first.to_vec();
@@ -112,7 +114,7 @@ impl Draft {
         }
     }
 
-    /// The next request: with the last piece the message.
+    /// Returns the next request: a chunk, or the append itself for the last piece.
     pub fn next(&mut self, place: Placement) -> What {
         let piece = self.pieces.pop_front().unwrap_or_default();
         if !self.pieces.is_empty() {
@@ -137,7 +139,7 @@ fn envelope(split_parts: bool, rng: &mut Rng) -> Envelope {
         false => ReversePath::Mailbox(mailbox("sender@example.org".into())),
     };
     let mut envelope = Envelope::new(return_path);
-    // Before its parts lie apart, a message has one owner, and nobody's wishes are kept.
+    // In versions without separate parts, a message has one owner and no DSN parameters.
     let domains = match split_parts && rng.one_in(HELD_ONE_IN) {
         true => DOMAINS.len() as u64,
         false => DOMAINS.len() as u64 - 1,
@@ -169,7 +171,7 @@ fn mailbox(address: String) -> Mailbox {
     Mailbox::parse(&address, false).expect("an address of our own")
 }
 
-/// What a next hop says of a recipient.
+/// Returns a next hop's result for a recipient.
 pub fn result(recipient: u32, verdict: Verdict) -> RecipientResult {
     RecipientResult {
         recipient,

@@ -1,4 +1,4 @@
-//! What must be true, held against everything that happens.
+//! The reference model against which all simulation events are checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,56 +18,56 @@ use crate::promises::CommittedFacts;
 use crate::recipients::Recipients;
 use crate::records::Records;
 
-/// The log that was chosen, its rows, and the world outside.
+/// The committed log, the state derived from it, and what clients and remote servers have seen.
 #[derive(Default)]
 pub struct Model {
-    /// (term, command) by index - 1.
+    /// Term and command of each committed entry, by index - 1.
     chosen: Vec<(u64, Bytes)>,
-    /// Of each applied entry.
+    /// The effects of each applied entry.
     effects: Vec<Vec<Effect>>,
     pub rows: MemoryRows,
     pub history: History,
     leaders: BTreeMap<u64, u64>,
-    /// (peer, term) to whom it gave its vote.
+    /// The candidate that each `(peer, term)` voted for.
     votes: BTreeMap<(u64, u64), u64>,
     pub acked: BTreeSet<Ulid>,
-    /// Messages that began to exist: each once.
+    /// Messages that were created. Each may be created only once.
     pub(crate) created: BTreeSet<Ulid>,
-    /// Those that ended.
+    /// Messages that have left the queue.
     finished: BTreeSet<Ulid>,
-    /// Who is to get what, and what senders heard of it.
+    /// Each recipient's expected mail, and the DSNs that senders received.
     pub recipients: Recipients,
     /// The records that must exist.
     pub records: Records,
-    /// Items that wait for a person.
+    /// Items on hold.
     pub(crate) held: BTreeSet<ItemId>,
     /// Remote servers' 250s.
     pub deliveries: Deliveries,
     pub(crate) tokens: BTreeMap<ItemId, LeaseToken>,
-    /// The highest that a wall clock of a replica, and what its monotonic one may add, ever was, ms.
+    /// Upper bound on any replica's wall clock so far, including monotonic drift, in ms.
     pub latest_clock: u64,
     pub grants: u64,
     pub expired: u64,
-    /// The members, as entries changed them.
+    /// The committed membership changes.
     configurations: Configurations,
-    /// What a leader may speak of.
+    /// Committed facts that a leader may report.
     pub promises: CommittedFacts,
-    /// Of rows, by the entry that wanted it.
+    /// State digests, by the index of the entry that requested them.
     pub digests: BTreeMap<u64, mail::Digest>,
 }
 
 impl Model {
-    /// Who the members are with an entry, on one replica; true: nobody was handed it before.
+    /// Records the membership that a replica saw at `index`. Returns `true` if it is new.
     pub fn members(&mut self, index: u64, members: &Membership) -> Result<bool, String> {
         self.configurations.add(index, members)
     }
 
-    /// Everybody with a vote.
+    /// Returns all current voters.
     pub fn latest_voters(&self) -> BTreeSet<u64> {
         self.configurations.latest_voters()
     }
 
-    /// Of a chosen entry.
+    /// Returns the term of a committed entry, or 0 if there is none.
     pub fn term_of(&self, index: u64) -> u64 {
         let chosen = index
             .checked_sub(1)
@@ -92,7 +92,7 @@ impl Model {
         }
     }
 
-    /// Vote once a term, across crashes: `peer` said that `candidate` has its vote.
+    /// Records a vote, and checks that `peer` votes only once per term, even across crashes.
     pub fn vote(&mut self, peer: u64, term: u64, candidate: u64) -> Result<(), String> {
         match self.votes.insert((peer, term), candidate) {
             Some(other) if other != candidate => Err(format!(
@@ -102,7 +102,8 @@ impl Model {
         }
     }
 
-    /// Leader completeness: whoever leads in the term of the last chosen entry or later has them all.
+    /// Checks leader completeness: a leader of the last committed entry's term or later has all
+    /// committed entries.
     pub fn check_leader_completeness(&self, peer: u64, term: u64, last: u64) -> Result<(), String> {
         let chosen = self.chosen.last().map_or(0, |chosen| chosen.0);
         match term < chosen || last >= self.committed() {
@@ -114,7 +115,7 @@ impl Model {
         }
     }
 
-    /// State machine safety: every replica is handed the same entries.
+    /// Checks state machine safety: every replica applies the same entries.
     pub fn check_committed_entry(
         &mut self,
         index: u64,
@@ -138,7 +139,7 @@ impl Model {
         }
     }
 
-    /// Holds the effects of one replica's apply against those of the first that applied it.
+    /// Checks a replica's effects for an entry against those of the first replica that applied it.
     pub fn apply(
         &mut self,
         index: u64,
@@ -175,7 +176,7 @@ impl Model {
 
     fn track_effects(&mut self, facts: &LogEntry, effects: &[Effect]) -> Result<(), String> {
         self.count_expired(facts, effects);
-        // A message may end in the entry that tells of it.
+        // Handle creations first: a message may finish in the entry that creates its DSN.
         for effect in effects {
             if let Effect::Created { message } = effect {
                 self.recipients.created(*message)?;
@@ -215,7 +216,7 @@ impl Model {
         Ok(())
     }
 
-    /// Items that are given up because their time is over.
+    /// Counts items that failed because they expired.
     fn count_expired(&mut self, facts: &LogEntry, effects: &[Effect]) {
         let settled = effects.iter().filter_map(|effect| match effect {
             Effect::Settled { outcome, .. } => Some(*outcome),
@@ -238,7 +239,7 @@ impl Model {
         self.expired += expired as u64;
     }
 
-    /// Whether a message began to exist.
+    /// Returns whether a message was ever created.
     pub fn exists(&self, id: Ulid) -> bool {
         self.created.contains(&id)
     }
@@ -247,8 +248,8 @@ impl Model {
         self.rows.items().get(&id)
     }
 
-    /// A delivery node is about to send the final dot: its grant must be the one that holds, or a late success of
-    /// another node ended it and the word is on its way.
+    /// Checks that a node sending the final dot holds the current lease grant, or one just revoked
+    /// by another node's late success.
     pub fn check_final_dot(
         &mut self,
         item: ItemId,
@@ -267,7 +268,8 @@ impl Model {
         }
     }
 
-    /// Every acknowledged message ended, which was held against its recipients then, or is queued.
+    /// Checks that every acknowledged message is queued or finished. Recipients were checked when
+    /// it finished.
     pub fn check_no_message_lost(&mut self) -> Result<(), String> {
         for id in self.acked.clone() {
             let queued = self.rows.messages().get(&id).is_some();
@@ -278,7 +280,8 @@ impl Model {
         Ok(())
     }
 
-    /// What must not outlast its time: remembered ids, uploads, counts of destinations, lease sessions of the dead.
+    /// Describes any leaked state: remembered IDs, uploads, timers, expiring records, item counts
+    /// or dead lease sessions.
     pub fn find_leak(&mut self, sessions: usize) -> Option<String> {
         let state = self.rows.shard();
         let counts = [
@@ -308,7 +311,7 @@ impl Model {
         Some(format!("{}: {}", over.0, over.1))
     }
 
-    /// One of them, for whoever reads of a failure.
+    /// Describes one undelivered item, for failure messages.
     pub fn first_undelivered(&mut self) -> String {
         let waits = self.rows.due().range(None, 1).pop();
         let leased = self.rows.inflight().range(None, 1).pop();
@@ -316,7 +319,7 @@ impl Model {
         format!("waits: {waits:?}; leased: {leased:?}; first: {any:?}")
     }
 
-    /// Items that wait for anything: an attempt, its results, a report or a person.
+    /// Returns the number of items waiting for an attempt, results, a DSN or an administrator.
     pub fn undelivered(&mut self) -> usize {
         self.rows.items().range(None, usize::MAX).len()
     }

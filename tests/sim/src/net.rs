@@ -1,4 +1,5 @@
-//! A network that drops, delays, reorders and (between replicas) duplicates, and can be cut in one direction only.
+//! A network that drops, delays, reorders and (between replicas) duplicates, and can be cut in one
+//! direction only.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -18,11 +19,11 @@ use crate::snapshots::SnapshotTransfer;
 pub enum Actor {
     Edge(usize),
     Delivery(usize),
-    /// Who looks at held items.
+    /// An administrator who manages held items.
     Admin,
 }
 
-/// By what a client knows the answer to a request.
+/// Identifies a request, so that the client can match its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Call {
     Append {
@@ -32,7 +33,7 @@ pub enum Call {
         id: Ulid,
         seq: u32,
     },
-    /// Nobody waits for the answer.
+    /// The client does not wait for a response.
     Abandon {
         id: Ulid,
     },
@@ -40,12 +41,12 @@ pub enum Call {
     Settle {
         item: ItemId,
         token: LeaseToken,
-        /// Of the delivery node; 0: it has its outcome.
+        /// The delivery node's request number. 0 for a replay of a completed settle.
         number: u64,
     },
 }
 
-/// What clients ask of a leader on Append and Settle streams; [`crate::streams`] has the Lease streams.
+/// A client request on an Append or Settle stream. See [`crate::streams`] for Lease streams.
 #[derive(Clone, Debug)]
 pub enum Ask {
     Append(AppendKind),
@@ -65,7 +66,7 @@ pub enum Packet {
         call: Call,
         answer: Answer,
     },
-    /// A queue node tells a client who leads.
+    /// A topology update from a queue node to a client.
     Topology {
         to: Actor,
         topology: proto::v1::Topology,
@@ -75,25 +76,25 @@ pub enum Packet {
         id: StreamId,
         up: bool,
     },
-    /// An end of a Lease stream notices that it is broken.
+    /// One end of a Lease stream detects that the stream is broken.
     Broken {
         id: StreamId,
         up: bool,
     },
-    /// The control group's leader tells a node where the groups shall be.
+    /// A placement order from the control group's leader to a node.
     Order {
         to: usize,
         order: Order,
     },
-    /// What a node answers.
+    /// A node's response to a placement order.
     Report {
         node: u64,
         term: u64,
         report: Box<proto::v1::SteerReport>,
     },
-    /// Staged at the receiver when it arrives.
+    /// A snapshot, staged at the receiver on arrival.
     Snapshot(SnapshotTransfer),
-    /// What became of one: the sender hears it. Peer ids.
+    /// Tells the sender the outcome of a snapshot transfer. `from` and `to` are peer IDs.
     SnapshotSent {
         from: u64,
         to: u64,
@@ -108,11 +109,11 @@ pub enum Packet {
     },
 }
 
-/// Steps, one way, when nothing goes wrong any more.
+/// Maximum one-way delay in steps, once faults have stopped.
 const DELAY_MAX_CALM: u64 = 2;
-/// A stream bears the loss of packets better than its loss: it breaks so much more seldom than one is dropped.
+/// Streams tolerate packet loss, so they break this many times less often than packets are dropped.
 const FRAMES_PER_DROP: u64 = 4;
-/// Steps that a slow link adds: up to more than two election timeouts.
+/// Maximum extra steps on a slow link: more than two election timeouts.
 const SLOW_LINK_MAX: u64 = 120;
 
 #[derive(Default)]
@@ -120,13 +121,13 @@ pub struct Net {
     queue: BinaryHeap<Reverse<(u64, u64)>>,
     packets: BTreeMap<u64, Packet>,
     next: u64,
-    /// (from, to) of replicas that do not hear each other.
+    /// Blocked replica links, as `(from, to)`.
     cut: BTreeSet<(usize, usize)>,
-    /// (from, to) of replicas, and the steps that this takes longer.
+    /// Extra delay in steps for each slow `(from, to)` link.
     slow: BTreeMap<(usize, usize), u64>,
-    /// Clients that are cut off, and until when.
+    /// Isolated clients, with the step at which each isolation ends.
     isolated: BTreeMap<Actor, u64>,
-    /// Nothing goes wrong any more.
+    /// Whether fault injection has stopped.
     calm: bool,
     faults: Faults,
 }
@@ -139,7 +140,7 @@ impl Net {
         }
     }
 
-    /// From now on every packet arrives, soon.
+    /// Stops all network faults.
     pub fn heal(&mut self) {
         self.calm = true;
         self.cut.clear();
@@ -147,7 +148,7 @@ impl Net {
         self.isolated.clear();
     }
 
-    /// A client and the replicas do not hear each other.
+    /// Partitions a client from all replicas until step `until`.
     pub fn isolate(&mut self, client: Actor, until: u64) {
         self.isolated.insert(client, until);
     }
@@ -159,10 +160,10 @@ impl Net {
         let link = match &packet {
             Packet::Raft(message) => Some((slot_of(message.from), slot_of(message.to))),
             Packet::Full { from, to, .. } => Some((*from, *to)),
-            // Clients speak over streams: a frame is lost with its stream or arrives once.
+            // Clients use streams, so a frame arrives once or is lost with its stream.
             Packet::Ask { .. } | Packet::Answer { .. } | Packet::Topology { .. } => None,
             Packet::Frame { .. } | Packet::Broken { .. } => None,
-            // The control group's leader is anywhere.
+            // The control group's leader has no fixed location.
             Packet::Order { .. } | Packet::Report { .. } => None,
             Packet::Snapshot(_) | Packet::SnapshotSent { .. } => None,
         };
@@ -205,7 +206,7 @@ impl Net {
         broken || self.is_isolated(now, &client)
     }
 
-    /// Carries a frame of a stream that holds.
+    /// Sends a frame on an intact stream, with a delay but no loss.
     pub fn send_frame(&mut self, now: u64, rng: &mut Rng, packet: Packet) {
         let most = if self.calm {
             DELAY_MAX_CALM
@@ -216,7 +217,7 @@ impl Net {
         self.schedule(at, packet);
     }
 
-    /// Comes at `at`, whatever happens.
+    /// Schedules a packet for step `at`, bypassing faults.
     pub fn schedule(&mut self, at: u64, packet: Packet) {
         self.next += 1;
         self.queue.push(Reverse((at, self.next)));
@@ -233,7 +234,7 @@ impl Net {
         self.packets.remove(&number)
     }
 
-    /// Cuts some links, or heals all.
+    /// Creates a random partition, or heals all links.
     pub fn repartition(&mut self, rng: &mut Rng, replicas: usize) {
         let healed = self.cut.is_empty();
         self.cut.clear();
@@ -248,9 +249,9 @@ impl Net {
         for from in 0..replicas {
             for to in 0..replicas {
                 let apart = match shape {
-                    // Each direction by itself.
+                    // Each direction is cut independently.
                     0 => rng.one_in(3),
-                    // Two do not see each other; the others see both.
+                    // Two replicas cannot reach each other, but the rest reach both.
                     1 => (from, to) == pair || (to, from) == pair,
                     _ => (side >> from) & 1 != (side >> to) & 1,
                 };
@@ -261,7 +262,7 @@ impl Net {
         }
     }
 
-    /// One link, in one direction, takes longer, or none does.
+    /// Slows one link in one direction, or restores all slow links.
     pub fn slow_down(&mut self, rng: &mut Rng, replicas: usize) {
         if rng.one_in(3) {
             return self.slow.clear();

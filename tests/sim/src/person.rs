@@ -1,4 +1,5 @@
-//! What a person does to the nodes: adds them, removes them, loses them, and asks for another number of copies.
+//! Simulated administration: adding, removing and losing nodes, and changing the replication
+//! factor.
 
 use std::time::Instant;
 
@@ -8,13 +9,13 @@ use queue::control::{ControlCommand, LeadershipPause, NodeRow};
 use crate::churn::{Churn, GROUP, NODES, row};
 use crate::world::World;
 
-/// Most nodes that take part at once.
+/// Maximum number of active nodes.
 const ACTIVE_NODES_MAX: usize = 6;
-/// One in so many troubles changes the number of copies instead.
+/// One in this many churn events changes the replication factor instead.
 const FACTOR_CHANGE_ONE_IN: u64 = 8;
 
 impl World {
-    /// A person adds nodes, removes them, loses them.
+    /// Randomly adds, removes or loses a node.
     pub(super) fn change_nodes(&mut self, churn: &mut Churn, now: Instant) {
         if churn.rng.one_in(500) {
             churn.controller = PlacementController::new(now);
@@ -72,7 +73,8 @@ impl World {
         }
     }
 
-    /// There shall be another number of copies. One alone only while no disk is lost: nobody could promise anything of it.
+    /// Changes the replication factor. A factor of 1 is skipped while a disk is lost, because no
+    /// guarantee could hold.
     fn change_replication_factor(&mut self, churn: &mut Churn) {
         let factor = [1, 3, 5][churn.factor_rng.below(3) as usize];
         if factor == 1 && self.has_lost_node(churn) {
@@ -85,14 +87,14 @@ impl World {
         churn.min_voters = churn.min_voters.min(churn.factor());
     }
 
-    /// A node whose disk is lost is not gone yet.
+    /// Returns whether a node with a lost disk is still a member.
     fn has_lost_node(&self, churn: &Churn) -> bool {
         let lost = |node: &u64| self.replicas[*node as usize - 1].dead;
         churn.state.nodes.keys().any(lost)
     }
 
     fn remove_node(&mut self, churn: &mut Churn, node: u64, now: Instant) {
-        // As the real door: not while a group has no leader.
+        // Like the real API, do not remove a node while a group has no leader.
         if churn.controller.leader_of(GROUP, now).is_none() {
             return;
         }
@@ -100,8 +102,8 @@ impl World {
         self.note(|| format!("node {node} is to be removed: {effects:?}"));
     }
 
-    /// A disk is lost for good, and the node is removed. One copy at a time, and not while it may be the only one: of two lost
-    /// ones nobody could promise anything.
+    /// Destroys a node's disk and removes the node. Loses only one replica at a time and never the
+    /// only one, because no guarantee could hold otherwise.
     fn lose_node(&mut self, churn: &mut Churn, node: u64, now: Instant) {
         let k = node as usize - 1;
         let alone = churn.min_voters == 1;

@@ -1,55 +1,55 @@
-//! The simulator is worth what it finds: bugs that are planted on purpose, each made by some system in earnest. Those of
-//! the Raft driver, the log, the leader, the delivery node and the state machine need the feature `planted-bugs`; those of the parts that the
-//! simulator itself stands in for (state store, placement) are planted here.
+//! Injected bugs that test the simulator itself. Each has occurred in some real system. Bugs in the
+//! Raft driver, log, leader, delivery node and state machine need the feature `planted-bugs`. Bugs
+//! in the simulated parts (state store, placement) are injected here.
 
 use crate::profile::Profile;
 
-/// What is wrong in a run.
+/// The bugs injected into a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Planted {
-    /// In the order of operations around Raft.
+    /// A bug in the ordering of operations around Raft.
     #[cfg(feature = "planted-bugs")]
     pub group: Option<replica::node::Mutation>,
-    /// In a leader's decisions.
+    /// A bug in the leader's decisions.
     #[cfg(feature = "planted-bugs")]
     pub leader: Option<leader::Mutation>,
-    /// In the rules of a delivery node.
+    /// A bug in the delivery node's lease rules.
     #[cfg(feature = "planted-bugs")]
     pub lease: Option<lease::Mutation>,
-    /// In the state machine.
+    /// A bug in the state machine.
     #[cfg(feature = "planted-bugs")]
     pub rows: Option<queue::Mutation>,
-    /// In the log.
+    /// A bug in the write-ahead log.
     #[cfg(feature = "planted-bugs")]
     pub log: Option<wal::Mutation>,
-    /// The disk loses a write that it reported.
+    /// The disk loses a write that it reported as durable.
     pub lose_flushed_write: bool,
-    /// The state store writes down the applied index without the rows.
+    /// The state store persists the applied index without the matching state.
     pub applied_index_not_atomic: bool,
-    /// A segment is released though a body in it lives.
+    /// A segment is released while it contains a live body.
     pub release_live_segment: bool,
-    /// A replica's state machine drifts; only digests of rows are compared.
+    /// A replica's state diverges, detectable only by comparing state digests.
     pub drift: bool,
-    /// A replica is destroyed as soon as the plan is without it, though it may still have to vote.
+    /// A replica is destroyed as soon as the placement omits it, although it may still be a voter.
     pub destroy_early: bool,
-    /// A replica that comes back to a node is the peer that it was.
+    /// A replica that returns to a node reuses its old peer ID.
     pub reuse_peers: bool,
-    /// The members are not in the batch of the rows.
+    /// Membership is not persisted atomically with the state.
     pub members_not_atomic: bool,
-    /// A snapshot's rows are merged into those that a replica has.
+    /// A snapshot is merged into the replica's state instead of replacing it.
     pub rows_merged: bool,
-    /// What became of a snapshot is not always reported.
+    /// The outcome of a snapshot transfer is sometimes not reported.
     pub report_lost: bool,
-    /// The rows of a snapshot name the places where its bodies lay at its sender.
+    /// An installed snapshot keeps the sender's body locations.
     pub keep_sender_locations: bool,
-    /// A start does not complete an installation that a crash came into.
+    /// Startup does not complete a snapshot installation that a crash interrupted.
     pub half_installed: bool,
-    /// A copy is referred to although its body died while it was copied.
+    /// A relocated body is referenced although it was deleted during the copy.
     pub move_dead_body: bool,
 }
 
 impl Planted {
-    /// Plants what is planted in other crates, for this thread.
+    /// Enables the bugs in other crates for the current thread.
     pub fn plant(&self) {
         #[cfg(feature = "planted-bugs")]
         {
@@ -60,13 +60,13 @@ impl Planted {
         }
     }
 
-    /// The thread may run something sound next.
+    /// Disables all injected bugs for the current thread.
     pub fn clear(&self) {
         Planted::default().plant();
     }
 }
 
-/// Where a bug is looked for.
+/// How to search for an injected bug.
 #[derive(Clone, Copy)]
 pub enum Search {
     /// In the random runs of a profile.
@@ -85,19 +85,19 @@ impl Search {
     }
 }
 
-/// A bug, where it is looked for, and what it is.
+/// An injectable bug, with its description and search strategy.
 pub struct Bug {
     /// The name that `mutants` prints, and that `BUG=name` selects.
     pub name: &'static str,
-    /// In words.
+    /// A short description.
     pub what: &'static str,
-    /// Where it must show.
+    /// Where the bug must be detected.
     pub search: Search,
-    /// It.
+    /// The switches that inject the bug.
     pub planted: Planted,
 }
 
-/// Those that need no feature.
+/// Returns the bugs in the simulator's own parts, which need no Cargo feature.
 pub fn own_bugs() -> Vec<Bug> {
     let none = Planted::default();
     let bug = |name, what, profile, planted| Bug {

@@ -1,34 +1,38 @@
-//! What goes wrong in a run: each profile is one kind of trouble, thick; `mixed` is a little of the older kinds at once.
+//! Fault profiles. Each injects one class of fault at a high rate; `mixed` combines several at low
+//! rates.
 
 use crate::rng::Rng;
 
-/// A kind of trouble. The name is that of its test, and `PROFILE`'s value.
+/// A class of faults. Its name is also the test name and the value of `PROFILE`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Profile {
-    /// Crashes, cuts, slow disks, transfers and dying clients together, on a disk that is a model.
+    /// Crashes, partitions, slow disks, leadership transfers and client crashes together, on a
+    /// modelled disk.
     Mixed,
-    /// Nothing goes wrong; nothing may be delivered twice, and nothing may be slow.
+    /// No faults. Duplicates and slow progress are errors.
     Calm,
-    /// Processes die, alone and all at once, with and without their kernel.
+    /// Process and machine crashes, singly and all at once.
     Crashes,
     /// Partitions in all shapes, slow links, loss, duplicates, reordering.
     Network,
     /// The real log over a disk that loses sectors, tears them, fails, fills, crawls and hangs.
     Disk,
-    /// Wall clocks jump, monotonic ones drift, processes stand still.
+    /// Wall clock jumps, monotonic clock drift and process pauses.
     Clocks,
-    /// The real log with its collector: nearly every segment with something dead in it is copied and given back.
+    /// The real log with aggressive garbage collection: nearly every segment with dead data is
+    /// compacted and released.
     Collect,
-    /// Edges and delivery nodes that die at every point, lie, repeat themselves, and fall silent.
+    /// Edges and delivery nodes that crash at any point, misreport, replay requests and stall.
     Clients,
-    /// As crashes; replicas begin with programs of two versions, and their rows are compared by digests.
+    /// Crashes with replicas of two software versions, whose states are compared by digest.
     Versions,
-    /// Queue nodes are added, removed and lost, while the rest of it goes wrong too; new replicas begin from snapshots.
+    /// Queue nodes are added, removed and lost amid other faults. New replicas start from
+    /// snapshots.
     Churn,
 }
 
 impl Profile {
-    /// All of them.
+    /// All profiles.
     pub const ALL: [Profile; 10] = [
         Profile::Mixed,
         Profile::Calm,
@@ -42,17 +46,17 @@ impl Profile {
         Profile::Churn,
     ];
 
-    /// Lower case, as in `PROFILE=disk`.
+    /// Returns the lowercase name, as in `PROFILE=disk`.
     pub fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
 
-    /// Steps of chaos; healing, quiescing and settling come on top.
+    /// Returns the number of steps with fault injection. Healing and draining follow them.
     pub fn chaos_steps(self) -> u64 {
         match self {
             Profile::Mixed => 1500,
             Profile::Churn => 3000,
-            // Lease sessions run out.
+            // Long enough for lease sessions to expire.
             Profile::Clients => 1500,
             Profile::Calm => 300,
             _ => 900,
@@ -60,91 +64,93 @@ impl Profile {
     }
 }
 
-/// How often what happens: "one in so many" steps or events, 0 for never.
+/// Fault rates. A value of N means one in N steps or events; 0 means never.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
-    /// Steps: some links are cut, or all are whole again.
+    /// Per step: some links are cut, or all are healed.
     pub cut: u64,
-    /// Steps: a delivery node or an edge is cut off from all replicas for a while.
+    /// Per step: a delivery node or edge is temporarily isolated from all replicas.
     pub isolate: u64,
-    /// Steps: a link becomes slow.
+    /// Per step: a link becomes slow.
     pub slow_link: u64,
-    /// Packets: lost.
+    /// Per packet: the packet is dropped.
     pub drop: u64,
-    /// Raft messages: come twice.
+    /// Per Raft message: the message is duplicated.
     pub duplicate: u64,
-    /// Steps that a packet takes at most.
+    /// Maximum packet delay in steps.
     pub delay: u64,
-    /// Steps: a replica dies.
+    /// Per step: a replica crashes.
     pub crash: u64,
-    /// Crashes: all replicas die at once.
+    /// Per crash: all replicas crash at once.
     pub crash_all: u64,
-    /// Crashes in the middle of a write (real log only).
+    /// Per crash: the crash interrupts a write (real log only).
     pub crash_in_write: u64,
-    /// Steps: a disk is slow for a while.
+    /// Per step: a disk is temporarily slow.
     pub slow_disk: u64,
-    /// Steps: a disk does not answer for up to a minute.
+    /// Per step: a disk hangs for up to a minute.
     pub hang_disk: u64,
-    /// Steps: a write or a flush fails with EIO, on a minority of the replicas in all.
+    /// Per step: a write or flush fails with EIO. Affects at most a minority of replicas per run.
     pub disk_error: u64,
-    /// Steps: something else fills a disk for a while.
+    /// Per step: unrelated data temporarily fills a disk.
     pub full_disk: u64,
-    /// Steps: the leadership is asked to move.
+    /// Per step: a leadership transfer is requested.
     pub transfer: u64,
-    /// Steps: a replica stands still (SIGSTOP) and goes on.
+    /// Per step: a replica is paused, as by SIGSTOP, and later resumed.
     pub pause: u64,
-    /// Steps: the wall clock of one of a minority jumps by up to an hour.
+    /// Per step: one replica's wall clock jumps by up to an hour.
     pub wall_jump: u64,
-    /// Steps: all wall clocks jump by a month, or are corrected. The last jump outlasts the faults.
+    /// Per step: all wall clocks jump by a month, or are corrected. The last jump persists after
+    /// faults stop.
     pub all_walls_jump: u64,
-    /// Monotonic clocks run this much fast or slow at most, per mille.
+    /// Maximum monotonic clock drift, in parts per thousand.
     pub drift: u64,
-    /// Fetches for followers: come to nothing.
+    /// Per log fetch for a follower: the fetch fails.
     pub fetch_fails: u64,
-    /// Bodies and headers: cannot be read when a leader wants them.
+    /// Per body or header read by a leader: the read fails.
     pub unreadable: u64,
-    /// Steps of each delivery node: it dies.
+    /// Per step and delivery node: the node exits.
     pub delivery_death: u64,
-    /// Steps of each delivery node: it turns to another queue node, as it does on an old word of who leads.
+    /// Per step and delivery node: the node switches to a random queue node, as after a stale
+    /// topology update.
     pub switch_queue_node: u64,
-    /// Steps of each delivery node: it stands still and goes on.
+    /// Per step and delivery node: the node is paused and later resumed.
     pub delivery_pause: u64,
-    /// Steps of each delivery node: it settles nothing for a while, though it keeps its lease session.
+    /// Per step and delivery node: the node temporarily stops settling but keeps its lease session.
     pub mute: u64,
-    /// Replies of next hops, and waits for a connection: take up to a minute.
+    /// Per next hop reply or connection: it takes up to a minute.
     pub slow_host: u64,
-    /// Answers to settles: are lost.
+    /// Per settle response: the response is lost.
     pub lost_answer: u64,
-    /// Settles: come twice.
+    /// Per settle: the request is duplicated.
     pub settle_twice: u64,
-    /// Steps of each delivery node: an old settle comes again.
+    /// Per step and delivery node: an old settle is replayed.
     pub stale_settle: u64,
-    /// Steps of each delivery node: it has what some of its deferred items lacked, and wants them at once.
+    /// Per step and delivery node: the node requests an immediate retry of deferred items.
     pub retry_items: u64,
-    /// Keepalives: claim far more room than there is.
+    /// Per keepalive: the node claims far more credit than it has.
     pub inflated_credit: u64,
-    /// Steps of each edge: it dies and forgets what it had on the way.
+    /// Per step and edge: the edge crashes and forgets its in-flight messages.
     pub edge_death: u64,
-    /// Answered messages: the same id comes again, late.
+    /// Per acknowledged message: the append is replayed later.
     pub late_retry: u64,
-    /// Messages: come in as chunks; of these, one in two is abandoned halfway.
+    /// Per message: the message is uploaded in chunks. Half of these uploads are abandoned.
     pub upload: u64,
     /// Whether the replicas keep their logs with the real code, over a simulated disk.
     pub real_log: bool,
-    /// Whether programs of two versions meet, and digests of rows are taken.
+    /// Whether replicas run two software versions and compare state digests.
     pub versions: bool,
-    /// Whether these collect what is dead.
+    /// Whether the real logs run garbage collection.
     pub collect: bool,
-    /// Steps: a node is added, removed, lost, or asked not to lead.
+    /// Per step: a node is added, removed, lost or asked not to lead.
     pub churn: u64,
-    /// Results: deferred, so that mail stays for long.
+    /// Per transaction: all recipients are deferred, so that mail stays queued.
     pub defer: u64,
 }
 
 impl Faults {
-    /// Those of a profile.
+    /// Returns the fault rates of a profile.
     pub fn for_profile(profile: Profile, rng: &mut Rng) -> Faults {
-        // The usual weather of a network.
+        // Background faults of an ordinary network.
         let baseline = Faults {
             drop: 20,
             duplicate: 50,

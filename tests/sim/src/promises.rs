@@ -1,4 +1,4 @@
-//! What a leader says, held against the log: nothing leaves before what it promises is committed.
+//! Checks that a leader sends no response or event before the facts that it reports are committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,22 +13,22 @@ use crate::model::Model;
 use crate::net::Call;
 use crate::world::World;
 
-/// What the log has that a leader may speak of.
+/// Committed facts that a leader may report.
 #[derive(Default)]
 pub struct CommittedFacts {
     granted: BTreeSet<(ItemId, LeaseSessionId, LeaseToken)>,
     settled: BTreeSet<(ItemId, LeaseToken)>,
-    /// Keepalives that are written and not answered.
+    /// Number of committed but unanswered keepalives per session.
     kept_alive: BTreeMap<LeaseSessionId, u64>,
 }
 
 impl CommittedFacts {
-    /// A settle of this grant stands in the log.
+    /// Returns whether a settle of this lease grant is committed.
     pub fn is_settled(&self, item: ItemId, token: LeaseToken) -> bool {
         self.settled.contains(&(item, token))
     }
 
-    /// An entry was applied for the first time.
+    /// Records the effects of an entry that is applied for the first time.
     pub fn record_effects(&mut self, effects: &[Effect]) {
         for effect in effects {
             match effect {
@@ -59,7 +59,7 @@ impl CommittedFacts {
 }
 
 impl World {
-    /// Holds what a replica's leader wants done.
+    /// Checks a leader's output against the committed log.
     pub fn check_leader_output(&mut self, k: usize, out: &LeaderOutput) -> Result<(), String> {
         let replica = &self.replicas[k];
         if let Some(leader) = &replica.serving.leader
@@ -112,7 +112,8 @@ impl Model {
                     "{response:?} confirms a write that was not applied"
                 ))
             }
-            // Of an item that lives, results of a former grant may bring nothing new.
+            // Results under an earlier lease grant may add nothing new even though the item still
+            // exists.
             (
                 Call::Settle { item, token, .. },
                 Answer::Settle(SettleOutcome::AlreadyTerminal, _),

@@ -19,33 +19,33 @@ use crate::replica::LiveEntry;
 use crate::rng::Rng;
 
 const DIR: &str = "/log";
-/// Octets of a simulated disk: some tens of segments.
+/// Size of a simulated disk in bytes: a few dozen segments.
 const CAPACITY: u64 = 6 << 20;
-/// The largest entry, octets: segments are as small as the log allows with it, about 160 KiB.
+/// Maximum entry size in bytes. Segments are the smallest that this allows, about 160 KiB.
 pub const ENTRY_MAX: u32 = 32 << 10;
-/// Octets of a batch: a burst of writes takes several.
+/// Batch size in bytes. A burst of writes needs several batches.
 const BATCH_BYTES: usize = 8 << 10;
 
 pub struct RealLog {
     disk: SimDisk,
-    /// What the log calls the replica that the node has.
+    /// The log's ID for the node's replica.
     group: u32,
-    /// Whether it collects what is dead.
+    /// Whether garbage collection is enabled.
     collects: bool,
     collecting: Option<CollectorDriver>,
-    /// Octets that the collector copied, before the present life.
+    /// Bytes copied by the collector in earlier processes.
     copied: u64,
     open: Option<(LogWriter, LogReader)>,
-    /// On the way to the disk when the process died: it may be there.
+    /// Writes in flight at the last crash, which may have reached the disk.
     in_flight: Vec<WriteTask>,
-    /// A start may fail by a crash of its own.
+    /// Whether the next startup is interrupted by another crash.
     crash_in_start: bool,
-    /// Segments given back so far.
+    /// Number of segments released so far.
     pub recycled: u64,
 }
 
 impl RealLog {
-    /// An empty one. `group`: what it calls the replica that the node has.
+    /// Creates an empty log. `group` is the log's ID for the node's replica.
     pub fn new(seed: u64, group: u32, collects: bool) -> RealLog {
         RealLog {
             disk: SimDisk::new(CAPACITY, seed),
@@ -71,8 +71,8 @@ impl RealLog {
         }
     }
 
-    /// The process starts; `Vec`: what was on its way when the last one died. `live`: where bodies lie, as the state has
-    /// it.
+    /// Opens the log at startup. Returns the recovered group and the writes in flight at the last
+    /// crash. `live` has the body locations from the state store.
     pub fn open(
         &mut self,
         rng: &mut Rng,
@@ -113,7 +113,7 @@ impl RealLog {
         Ok((group, std::mem::take(&mut self.in_flight)))
     }
 
-    /// What is durable, and the positions of what found no room.
+    /// Returns the completed writes, and the indexes of the tasks that found no space.
     pub fn write(
         &mut self,
         tasks: &[WriteTask],
@@ -149,20 +149,21 @@ impl RealLog {
         })
     }
 
-    /// The replica goes: nothing that the log holds of it counts any more.
+    /// Marks the replica as removed, which makes its log data garbage.
     pub fn remove_replica(&mut self) {
         if let Some((writer, _)) = &mut self.open {
             writer.set_group_state(self.group, REMOVED_REPLICA);
         }
     }
 
-    /// The node is given another replica, for which nothing was written yet.
+    /// Assigns a new, empty replica to the node.
     pub fn assign_replica(&mut self, group: u32) {
         self.group = group;
         self.in_flight.clear();
     }
 
-    /// Begins the replica's log at a snapshot, at a start: what a crash came into.
+    /// Resets the log to a snapshot at startup, completing an installation that a crash
+    /// interrupted.
     pub fn begin_at(&mut self, begin: (u64, u64)) -> Result<(), DiskError> {
         let task = WriteTask {
             group: self.group,
@@ -179,7 +180,7 @@ impl RealLog {
         }
     }
 
-    /// Bodies that came with a snapshot; they are pinned in its name until [`RealLog::installed`].
+    /// Writes a snapshot's bodies. They stay pinned until [`RealLog::installed`].
     pub fn store_snapshot_bodies(
         &mut self,
         snapshot: u64,
@@ -201,7 +202,7 @@ impl RealLog {
         Ok(locations)
     }
 
-    /// The durable rows refer to the bodies of a snapshot.
+    /// Unpins a snapshot's bodies, once the durable state refers to them.
     pub fn installed(&mut self, snapshot: u64, live: &BTreeMap<u64, LiveEntry>, now_ms: u64) {
         self.flushed(live, now_ms);
         if let Some((writer, _)) = &mut self.open {
@@ -215,7 +216,7 @@ impl RealLog {
         }
     }
 
-    /// Releases what nothing refers to, and writes what an idle log writes.
+    /// Releases unreferenced segments and writes the idle mark.
     pub fn run_maintenance(&mut self, live: &BTreeSet<u64>) -> Result<(), DiskError> {
         let Some((writer, _)) = &mut self.open else {
             return Ok(());
@@ -235,7 +236,7 @@ impl RealLog {
         }
     }
 
-    /// A step of the collector; true when it did something.
+    /// Runs one garbage collector step. Returns `true` if it made progress.
     pub fn collect(&mut self, now_ms: u64) -> Result<bool, DiskError> {
         let Some(collecting) = &mut self.collecting else {
             return Ok(false);
@@ -246,25 +247,25 @@ impl RealLog {
         }
     }
 
-    /// Copies that the rows are to name.
+    /// Takes the body moves that must be applied to the state.
     pub fn moves(&mut self) -> Vec<Move> {
         let collecting = self.collecting.as_mut();
         collecting.map_or_else(Vec::new, CollectorDriver::moves)
     }
 
-    /// The rows are written down.
+    /// Tells the collector that the state was flushed.
     pub fn flushed(&mut self, live: &BTreeMap<u64, LiveEntry>, now_ms: u64) {
         if let Some(collecting) = &mut self.collecting {
             collecting.flushed(live, now_ms);
         }
     }
 
-    /// Octets that the collector copied.
+    /// Returns the total bytes copied by the collector.
     pub fn copied(&self) -> u64 {
         self.copied + self.collecting.as_ref().map_or(0, CollectorDriver::copied)
     }
 
-    /// Less room than mail may use.
+    /// Returns whether the disk is too full to accept mail.
     pub fn is_full(&self) -> bool {
         let open = self.open.as_ref();
         open.is_some_and(|(writer, _)| writer.segments().disk().full)
@@ -276,11 +277,11 @@ impl RealLog {
             && let Some((writer, _)) = &mut self.open
         {
             self.disk.crash_after(rng.below(6));
-            // Whatever comes of it, nobody is told.
+            // The outcome is never reported.
             let _ = writer.write(&waiting);
         }
-        // Part of it may be there also without that: a task that found no room in the middle. What a crash in `write`
-        // left comes before it.
+        // Even without a crash during a write, a task that ran out of space may be partly on disk.
+        // Tasks left by a crash in `write` come first.
         self.in_flight.extend(waiting);
         self.open = None;
         self.copied += self.collecting.take().map_or(0, |it| it.copied());
@@ -292,7 +293,7 @@ impl RealLog {
         }
     }
 
-    /// The next flush, or the next write, fails.
+    /// Makes the next flush or the next write fail.
     pub fn inject_io_error(&mut self, rng: &mut Rng) {
         match rng.one_in(2) {
             true => self.disk.fail_next_sync(),
@@ -300,7 +301,7 @@ impl RealLog {
         }
     }
 
-    /// Something else takes so much of the disk that hardly anything is left; `None`: it is gone again.
+    /// Fills `share` percent of the disk with unrelated data. `None` removes it.
     pub fn fill(&mut self, share: Option<u64>) {
         let taken = share.map_or(0, |percent| CAPACITY * percent / 100);
         self.disk.set_foreign_bytes(taken);

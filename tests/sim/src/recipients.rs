@@ -1,5 +1,5 @@
-//! Every recipient of every message, as its edge sent it: whose mail it is, and what its sender may hear. Reports are read as their senders
-//! would read them.
+//! Tracks every recipient of every message: its owner, and the DSNs that the sender may receive.
+//! DSNs are parsed as a sender would parse them.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,11 @@ use queue::{Command, ItemId, LogEntry, RecipientId, Report};
 use crate::duplicates::Deliveries;
 use crate::message::admission;
 
-/// A message that an edge sent whole.
+/// A message that an edge sent completely.
 struct SentMessage {
-    /// All octets, in the order in which a next hop gets them.
+    /// The full content, as a next hop receives it.
     body: Bytes,
-    /// Somebody hears of it.
+    /// Whether the return path is non-null, so that DSNs are sent.
     has_return_path: bool,
     recipients: BTreeMap<RecipientId, ExpectedRecipient>,
 }
@@ -25,7 +25,7 @@ struct ExpectedRecipient {
     notify: Option<Notify>,
 }
 
-/// How often a sender heard of a recipient.
+/// Number of DSNs that a sender received for a recipient, by action.
 #[derive(Clone, Copy, Default, Debug)]
 struct DsnCounts {
     failed: usize,
@@ -33,26 +33,26 @@ struct DsnCounts {
     delayed: usize,
 }
 
-/// What a report says: about which message, and of each recipient its address and what happened.
+/// A parsed DSN: the original message's ID, and each recipient's address and action.
 #[derive(Clone)]
 struct ParsedReport {
     original_id: Ulid,
     actions: Vec<(String, String)>,
 }
 
-/// All of them.
+/// Expected recipients and observed DSNs of all messages.
 #[derive(Default)]
 pub struct Recipients {
     sent: BTreeMap<Ulid, SentMessage>,
-    /// Chunks on their way, of messages that may come to nothing.
+    /// Chunks of uploads in progress, which may be abandoned.
     chunks: BTreeMap<Ulid, Vec<u8>>,
-    /// Reports that a leader composed, whether or not they came to be.
+    /// DSNs that a leader composed, whether or not they were committed.
     composed: BTreeMap<Ulid, ParsedReport>,
     dsn_counts: BTreeMap<(Ulid, String), DsnCounts>,
 }
 
 impl Recipients {
-    /// An edge begins to send this.
+    /// Records a request that an edge is about to send.
     pub fn send(&mut self, id: Ulid, what: &What) {
         match what {
             What::Chunk(chunk) => {
@@ -74,12 +74,12 @@ impl Recipients {
         }
     }
 
-    /// The octets of a message; `None`: the queue wrote it itself.
+    /// Returns a message's content, or `None` if the queue generated the message.
     pub fn body(&self, id: Ulid) -> Option<&Bytes> {
         self.sent.get(&id).map(|sent| &sent.body)
     }
 
-    /// A delivery node is given the mail of its owner, with the recipients of that owner, and all octets.
+    /// Checks that a leased item has the correct owner, recipients and content.
     pub fn check_handout(&self, handout: &v1::Handout) -> Result<(), String> {
         let item = lease::ItemId::from_wire(handout.item.as_ref());
         let (Some(item), Some(message)) = (item, &handout.message) else {
@@ -120,7 +120,7 @@ impl Recipients {
         Ok(())
     }
 
-    /// A leader wants this written. `data`: that of the entry, which holds the reports.
+    /// Records the DSNs in a proposed entry. `data` is the entry's payload, which contains them.
     pub fn compose(&mut self, facts: &LogEntry, data: &Bytes) {
         let reports: Vec<&Report> = match &facts.command {
             Command::Settle(items) => items.iter().flat_map(|item| &item.reports).collect(),
@@ -138,7 +138,7 @@ impl Recipients {
         }
     }
 
-    /// A message began to exist. If it is a report, its sender hears what it says, sooner or later.
+    /// Records a message's creation. A DSN counts as received by its sender from this point.
     pub fn created(&mut self, id: Ulid) -> Result<(), String> {
         let Some(parsed) = self.composed.get(&id).cloned() else {
             return Ok(());
@@ -165,7 +165,8 @@ impl Recipients {
         Ok(())
     }
 
-    /// A message is over: each of its recipients has it, or its sender heard of it, if it wants to.
+    /// Checks that each recipient of a finished message was delivered to, or reported in a DSN if
+    /// requested.
     pub fn finished(&self, id: Ulid, deliveries: &Deliveries) -> Result<(), String> {
         let Some(sent) = self.sent.get(&id) else {
             return Ok(());
@@ -182,7 +183,7 @@ impl Recipients {
             let [failure, success, delay] =
                 wants.map(|wants| usize::from(wants && sent.has_return_path));
             let fits = match deliveries.taken(*recipient) {
-                // The queue may not know of it, or know it too late.
+                // The queue may have learned of the delivery too late, or never.
                 Some(taken) if taken.in_doubt => {
                     heard.failed <= failure && heard.relayed <= success
                 }
@@ -226,7 +227,7 @@ pub fn recipient_id(item: ItemId, number: u32) -> RecipientId {
     RecipientId { item, number }
 }
 
-/// The part of a report that is for programs (RFC 3464).
+/// Parses the machine-readable part of a DSN (RFC 3464).
 fn parse_dsn(text: &str) -> Option<ParsedReport> {
     let value =
         |line: &str, field: &str| line.strip_prefix(field).map(|rest| rest.trim().to_owned());

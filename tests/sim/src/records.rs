@@ -1,4 +1,5 @@
-//! A client writes records while versions change, and a model says what each batch must do.
+//! A client that writes key-value records during version changes, and a model that predicts each
+//! batch's result.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,11 +11,13 @@ use crate::world::World;
 
 /// Steps between two batches, on average.
 const WRITE_INTERVAL: u64 = 40;
-/// Different keys: few, so that writes meet, and so that one entry removes all that have expired.
+/// Number of distinct keys. Small, so that writes conflict and one entry can remove all expired
+/// records.
 const KEYS: u64 = 8;
 
 impl World {
-    /// The client does not ask which version is in force: the leader must refuse what comes too early.
+    /// Writes a random batch without checking the active version. The leader must reject writes
+    /// that come too early.
     pub fn write_records(&mut self) {
         if !self.faults.versions || self.no_new_mail || !self.rng.one_in(WRITE_INTERVAL) {
             return;

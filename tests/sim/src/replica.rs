@@ -1,4 +1,5 @@
-//! One queue node of the simulation: a real `Group`, a simulated disk, rows in memory, and the leader of its shard.
+//! One queue node of the simulation: a real `Group`, a simulated disk, rows in memory, and the
+//! leader of its shard.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,15 +20,15 @@ use crate::rng::Rng;
 use crate::serve::{ServingState, retry};
 use crate::snapshots::Snapshots;
 
-/// How one seed's replicas are sized: small enough that every bound is met in a short run.
+/// Per-seed replica settings, small enough that a short run reaches every limit.
 #[derive(Clone)]
 pub struct Knobs {
     pub limits: Limits,
     pub cache_bytes: usize,
-    /// An apply worker does something in one of so many steps.
+    /// The apply worker runs once in this many steps, on average.
     pub apply_pause: u64,
     pub flush_state_pause: u64,
-    /// When mail is tried again, and when what is left of it fails.
+    /// Retry and expiry policy for mail.
     pub retry: queue::retry::Policy,
 }
 
@@ -63,14 +64,14 @@ impl Knobs {
     }
 }
 
-/// An entry with bodies that live: how many octets of it, and where it lies.
+/// Size and location of the live bodies in a log entry.
 #[derive(Clone, Copy, Debug)]
 pub struct LiveEntry {
     pub live_bytes: u64,
     pub at: Location,
 }
 
-/// The state store: rows, the index up to which they are applied, and where bodies lie, written down as one.
+/// The state store's contents, persisted atomically: queue state, applied index and body locations.
 #[derive(Clone, Default)]
 pub struct FlushedState {
     pub rows: MemoryRows,
@@ -84,65 +85,66 @@ pub struct FlushedState {
 
 pub struct Replica {
     pub peer: u64,
-    /// The last entry that its disk held when it started: up to here it reads what it applies from the disk.
+    /// The last index on disk at startup. Entries up to it are read from disk when applied.
     pub replays_to: u64,
     /// `None`: the process is down.
     pub group: Option<Group>,
     pub disk: Disk,
     pub rows: MemoryRows,
-    /// Newest version of the state machine that its program knows.
+    /// Newest state machine version that the node's binary supports.
     pub supported_version: u32,
     pub applied: u64,
-    /// Where the entries lie whose bodies live: what the state store knows of the log.
+    /// Locations of the entries with live bodies, by index.
     pub live: BTreeMap<u64, LiveEntry>,
     /// The state store as of its last flush.
     pub flushed: FlushedState,
-    /// The members as of the applied index, and those that came with entries after it.
+    /// Membership as of the applied index. `conf` has the later changes.
     pub members: Membership,
     pub conf: BTreeMap<u64, Membership>,
-    /// The members that were handed out last.
+    /// The latest membership emitted by the Raft group.
     pub latest_members: Option<Membership>,
-    /// The replica that the node has, durably; `None`: none.
+    /// The replica that is durably assigned to the node, if any.
     pub hosted: Option<HostedReplica>,
-    /// Those that it had, as the log calls them.
+    /// Log IDs of the node's former replicas.
     pub gone: BTreeSet<u32>,
-    /// Rises with each process.
+    /// Process generation, incremented at each restart.
     pub process: u64,
-    /// The highest term of the control group that it was told something in, since its start.
+    /// Highest control group term seen in a placement order since startup.
     pub steer_term: u64,
     pub snapshots: Snapshots,
     pub to_apply: VecDeque<Committed>,
     pub fetching: VecDeque<(u64, Vec<replica::node::FetchEntry>)>,
     pub down_until: u64,
-    /// It stands still until then.
+    /// The process is paused until this step.
     pub paused_until: u64,
     pub slow_until: u64,
-    /// A slow disk flushes in one of so many steps.
+    /// A slow disk flushes once in this many steps.
     pub slow_by: u64,
-    /// Its disk does not answer until then.
+    /// The disk hangs until this step.
     pub hung_until: u64,
-    /// Something else fills its disk until then.
+    /// Unrelated data fills the disk until this step.
     pub full_until: u64,
-    /// What the others were last told of its disk.
+    /// The disk-full status last reported to peers.
     pub reported_full: bool,
-    /// Step since which a write finds no room.
+    /// The step since which a write has been blocked on a full disk.
     pub no_room_since: Option<u64>,
     /// Its disk failed; the process never starts again.
     pub dead: bool,
     pub next_tick: u64,
-    /// Own clock in units of 1/1000 step.
+    /// Clock speed, in thousandths of a step per step.
     pub clock_rate: u64,
-    /// Of the wall clock, ms.
+    /// Wall clock offset in ms.
     pub wall_offset: i64,
-    /// What the wall clocks of the others said, and the own monotonic clock then (steps).
+    /// Each peer's last wall clock reading, with the local monotonic time (in steps) at which it
+    /// arrived.
     pub peer_wall_clocks: BTreeMap<u64, (u64, u64)>,
-    /// Time that passed in leaps, steps.
+    /// Steps skipped by fast-forwarding.
     pub skipped_steps: u64,
     pub serving: ServingState,
 }
 
 impl Replica {
-    /// Of the first `members`, if `peer` is one of them; otherwise of a node without a replica.
+    /// Creates a node. It hosts a replica only if `peer` is one of the initial `members`.
     pub fn new(peer: u64, members: &Membership, faults: &Faults, rng: &mut Rng) -> Replica {
         let seed = rng.next();
         let mut disk = Disk::default();
@@ -195,18 +197,18 @@ impl Replica {
         }
     }
 
-    /// Own monotonic clock, steps.
+    /// Returns the node's monotonic time in steps.
     pub fn clock(&self, now: u64) -> u64 {
         (now + self.skipped_steps) * self.clock_rate / 1000
     }
 
-    /// Own wall clock, ms; the clocks of replicas differ by some seconds at least.
+    /// Returns the node's wall clock in ms. Replica clocks differ by seconds or more.
     pub fn wall(&self, now: u64) -> u64 {
         let true_ms = crate::world::EPOCH_MS + (now + self.skipped_steps) * crate::world::STEP_MS;
         true_ms.saturating_add_signed(self.wall_offset)
     }
 
-    /// The wall clocks of the others, carried forward.
+    /// Returns the peers' wall clocks, extrapolated to now.
     pub fn peer_wall_times(&self, now: u64) -> Vec<u64> {
         let clock = self.clock(now);
         let peer_wall_clocks = self.peer_wall_clocks.values();
@@ -216,7 +218,7 @@ impl Replica {
             .collect()
     }
 
-    /// A process starts on what the disk holds.
+    /// Starts the process from the state on disk.
     pub fn start(
         &mut self,
         knobs: &Knobs,
@@ -233,7 +235,7 @@ impl Replica {
         let hard_state: HardState = found.hard_state;
         let budget = CacheBudget::new(knobs.cache_bytes);
         let disk = &self.disk;
-        // Changes of membership are read at once; whatever else stays where it lies.
+        // Only membership changes are read eagerly; other entries stay on disk.
         let log = GroupLog::recovered(&found, Arc::clone(&budget), |entry| {
             let hole = LogGapError {
                 index: entry.index,
@@ -263,7 +265,7 @@ impl Replica {
         Ok(())
     }
 
-    /// The process, and all that was not flushed, is gone.
+    /// Crashes the process, discarding all unflushed state.
     pub fn crash(&mut self, until: u64, rng: &mut Rng, power: bool, in_write: bool) {
         self.group = None;
         self.disk.crash(rng, power, in_write);

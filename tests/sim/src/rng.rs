@@ -1,4 +1,4 @@
-//! All chance of a run comes from one seed.
+//! The seeded random number generator behind all randomness in a run.
 
 /// splitmix64: small, fast, and every seed is as good as any other.
 pub struct Rng(u64);
@@ -16,7 +16,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// 0 to `n` - 1.
+    /// Returns a number in `0..n`.
     pub fn below(&mut self, n: u64) -> u64 {
         (self.next() >> 11) % n.max(1)
     }
@@ -25,12 +25,12 @@ impl Rng {
         self.below(n) == 0
     }
 
-    /// One in `n`; never for 0.
+    /// Returns `true` with probability 1/`n`, or never if `n` is 0.
     pub fn chance(&mut self, n: u64) -> bool {
         n != 0 && self.one_in(n)
     }
 
-    /// `low` to `high`, both included.
+    /// Returns a number in `low..=high`.
     pub fn within(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }

@@ -1,4 +1,4 @@
-//! What a leader reads: the rows of its replica, and where the bodies lie that they refer to.
+//! The leader's view of its replica's state, including body locations.
 
 use std::collections::BTreeMap;
 

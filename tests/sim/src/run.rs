@@ -1,4 +1,4 @@
-//! Runs of many seeds on all cores, and the words about them.
+//! Runs many seeds in parallel and summarizes the results.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ thread_local! {
     static QUIET: Cell<bool> = const { Cell::new(false) };
 }
 
-/// One seed; a panic of raft-rs is a failure like any other.
+/// Runs one seed. A panic, including one in raft-rs, counts as a failure.
 pub fn run(seed: u64, profile: Profile, planted: Planted, trace: bool) -> Result<Outcome, String> {
     catch_panic(planted, trace, || {
         World::new(seed, profile, planted, trace).run(profile.chaos_steps())
@@ -57,7 +57,7 @@ fn catch_panic<T>(
     })
 }
 
-/// A number from the environment; no number there is a mistake of whoever set it.
+/// Reads a number from an environment variable. Panics if the value is not a number.
 pub fn env_number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(
@@ -66,20 +66,20 @@ pub fn env_number(variable: &str) -> Option<u64> {
     )
 }
 
-/// What many seeds of a profile came to.
+/// The results of running many seeds of one profile.
 pub struct Batch {
-    /// Which.
+    /// The profile that was run.
     pub profile: Profile,
-    /// How many, from the first on.
+    /// Number of seeds run.
     pub seeds: u64,
-    /// Those that passed.
+    /// Outcomes of the seeds that passed.
     pub outcomes: Vec<Outcome>,
-    /// Those that failed, and why.
+    /// Error messages of the failed seeds.
     pub failures: BTreeMap<u64, String>,
 }
 
 impl Batch {
-    /// A count over all seeds that passed.
+    /// Sums a counter over all passing seeds.
     pub fn sum(&self, counter: fn(&Outcome) -> u64) -> u64 {
         self.outcomes.iter().map(counter).sum()
     }
@@ -162,14 +162,16 @@ pub fn run_all(profile: Profile, first: u64, seeds: u64) -> Batch {
     }
 }
 
-/// The first of `seeds` seeds that shows a bug, and how it shows. A scenario counts as seed 0.
+/// Returns the first of `seeds` seeds that detects the bug, with its error. A scenario counts as
+/// seed 0.
 pub fn find_failing_seed(bug: &Bug, seeds: u64) -> Option<(u64, String)> {
     match bug.search {
         Search::Seeds(profile) => {
             (1..=seeds).find_map(|seed| Some((seed, run(seed, profile, bug.planted, false).err()?)))
         }
         Search::Scenario(scenario) => {
-            // A scenario that fails without the bug proves nothing: its panic is printed, and the bug counts as missed.
+            // A scenario that fails without the bug proves nothing: its panic is printed, and the
+            // bug counts as missed.
             run_scenario(scenario, Planted::default(), true).ok()?;
             Some((0, run_scenario(scenario, bug.planted, false).err()?))
         }

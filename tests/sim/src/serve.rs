@@ -1,5 +1,5 @@
-//! What a queue node does around the real leader of its shard (`leader`): it hands in what comes, and carries out what the
-//! leader wants done. It decides nothing.
+//! The queue node glue around the real shard leader (`leader`). It passes in requests and executes
+//! the leader's output, without making decisions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -26,30 +26,30 @@ use crate::world::{STEP_MS, World};
 /// The only shard.
 pub const SHARD: u32 = GROUP - 1;
 
-/// A leader has its turn in one of so many steps, for all that came since: as a busy node gathers what a burst of events brings.
+/// The leader runs once in this many steps, batching input as a busy node would.
 const LEADER_RUN_INTERVAL: u64 = 4;
 
-/// Octets of bodies that a process remembers: some are read from its log.
+/// Size of the body cache in bytes. Small, so that some bodies are read from the log.
 const BODY_CACHE_BYTES: usize = 2 << 10;
 
-/// What a process keeps beside its rows. A new one begins with nothing.
+/// A queue node's volatile request state, which is empty after a restart.
 pub struct ServingState {
-    /// While the replica leads.
+    /// Set while the replica is the leader.
     pub leader: Option<Leader>,
     pub streams: Streams,
     pub bodies: BodyCache,
-    /// Who waits for the answer to a request, and by what he knows it.
+    /// The client and call ID of each pending request.
     requests: BTreeMap<RequestId, (Actor, Call)>,
     last_request: RequestId,
     /// Requests whose proposals are answered at commit.
     at_commit: BTreeMap<Ticket, RequestId>,
-    /// The command of each proposal whose fate is open.
+    /// The command of each pending proposal.
     pub tickets: BTreeMap<Ticket, Bytes>,
-    /// Committed and not applied.
+    /// Proposals that are committed but not applied, by index.
     pub by_index: BTreeMap<u64, Ticket>,
-    /// Header blocks that reports wait for.
+    /// Pending header reads, needed to compose DSNs.
     headers: VecDeque<(PendingHeaderRead, Vec<BodyPiece>)>,
-    /// Handouts without a body.
+    /// Leased items whose body could not be read.
     pub(super) unreadable: VecDeque<UnreadableBody>,
     numbers: Arc<AtomicU64>,
 }
@@ -73,21 +73,21 @@ impl Default for ServingState {
 }
 
 impl ServingState {
-    /// Somebody waits for the answer to a request. Gives its number.
+    /// Registers a pending request and returns its ID.
     pub fn register_request(&mut self, from: Actor, call: Call) -> RequestId {
         self.last_request += 1;
         self.requests.insert(self.last_request, (from, call));
         self.last_request
     }
 
-    /// What is asked by a request that is not answered yet.
+    /// Returns the call of a pending request.
     pub fn call(&self, request: RequestId) -> Option<Call> {
         self.requests.get(&request).map(|(_, call)| *call)
     }
 }
 
 impl World {
-    /// A replica's part in its group changed.
+    /// Handles a change of the replica's Raft role.
     pub fn change_role(&mut self, k: usize, leads: bool, term: u64) {
         let serving = &self.replicas[k].serving;
         let same = |leader: &Leader| leads && leader.term == term;
@@ -129,7 +129,7 @@ impl World {
         replica.serving.leader = Some(leader);
     }
 
-    /// It leads, and has applied an entry of its own term.
+    /// Returns whether the replica is the leader and has applied an entry of its own term.
     pub fn is_ready_leader(&self, k: usize) -> bool {
         let leader = self.replicas[k].serving.leader.as_ref();
         leader.is_some_and(Leader::is_ready)
@@ -140,7 +140,8 @@ impl World {
         self.origin + Duration::from_millis(self.replicas[k].clock(self.now) * STEP_MS)
     }
 
-    /// One turn of a replica's leader, when it has one; true: it has.
+    /// Calls `f` with the replica's leader and executes the output. Returns `false` if the replica
+    /// is not the leader.
     pub fn with_leader(
         &mut self,
         k: usize,
@@ -168,7 +169,7 @@ impl World {
         true
     }
 
-    /// What a leader does by itself, and what its disk gave back for it.
+    /// Runs the leader's periodic work and passes it the results of disk reads.
     pub fn run_leader(&mut self, k: usize) {
         while let Some(what) = self.replicas[k].serving.unreadable.pop_front() {
             let id = what.id;
@@ -204,7 +205,7 @@ impl World {
 
     fn read_headers(&mut self, k: usize) {
         while let Some((pending, pieces)) = self.replicas[k].serving.headers.pop_front() {
-            // A report goes without what cannot be read.
+            // If the header is unreadable, the DSN is sent without it.
             let header = self.read_pieces(k, &pieces).unwrap_or_default();
             let request = match &pending {
                 PendingHeaderRead::Settle(_, request) => Some(*request),
@@ -219,7 +220,7 @@ impl World {
         }
     }
 
-    /// Octets of a body from the log, unless the disk fails just then.
+    /// Reads body bytes from the log, subject to injected read failures.
     pub(super) fn read_pieces(&mut self, k: usize, pieces: &[BodyPiece]) -> Option<Bytes> {
         if !self.faults_stopped && self.rng.chance(self.faults.unreadable) {
             return None;
@@ -233,7 +234,7 @@ impl World {
         Some(all.into())
     }
 
-    /// Takes what a leader gave out to where it goes.
+    /// Checks and dispatches a leader's output.
     fn dispatch_output(&mut self, k: usize, out: LeaderOutput) {
         if let Err(error) = self.check_leader_output(k, &out) {
             self.failure = Some(error);
@@ -242,7 +243,8 @@ impl World {
         serving.headers.extend(out.reads);
         serving.at_commit.extend(out.at_commit);
         for mut proposal in out.proposals {
-            // The log of a run holds a command's number in place of the command, so that small limits are met.
+            // The simulated log stores a command's index instead of its encoding, so that entries
+            // fit the small limits.
             let facts = match replica::wire::log::decode(&proposal.context, NEWEST) {
                 Ok(facts) => facts,
                 Err(error) => {
@@ -277,7 +279,7 @@ impl World {
         }
     }
 
-    /// A proposal is committed that is answered then.
+    /// Responds to a request that was waiting for its proposal to commit.
     pub fn answer_at_commit(&mut self, k: usize, ticket: Ticket) {
         if let Some(request) = self.replicas[k].serving.at_commit.remove(&ticket) {
             let created = Answer::Append(AppendOutcome::Created, String::new());
@@ -285,7 +287,7 @@ impl World {
         }
     }
 
-    /// A proposal came to nothing, or nobody knows.
+    /// Handles a proposal that failed or whose outcome is unknown.
     pub fn fail_proposal(&mut self, k: usize, ticket: Ticket, reason: ProposalFailure) {
         let address = self.leader_address(k);
         let serving = &mut self.replicas[k].serving;
@@ -312,7 +314,8 @@ impl World {
         }
     }
 
-    /// The slot of the leader that a replica knows of, as the text that clients are told; empty: none but itself.
+    /// Returns the known leader's replica index as an address for clients. Empty if the leader is
+    /// unknown or is this replica.
     pub(super) fn leader_address(&self, k: usize) -> String {
         let leader = match &self.replicas[k].group {
             Some(group) => group.leader().map(slot_of).filter(|&leader| leader != k),
@@ -321,8 +324,8 @@ impl World {
         leader.map(|leader| leader.to_string()).unwrap_or_default()
     }
 
-    /// The leader of whom a node without a replica knows: nodes tell one another what they lead. While things go wrong it knows
-    /// of none, which is the harder case; afterwards of the one that leads.
+    /// Returns the leader as a node without a replica would learn it from other nodes. During
+    /// faults this is `None`, the harder case.
     fn gossiped_leader(&self) -> Option<usize> {
         let term = |&k: &usize| Some(self.replicas[k].group.as_ref()?.status().term);
         let leaders =
@@ -330,7 +333,7 @@ impl World {
         leaders.max_by_key(term)
     }
 
-    /// A request of an Append or a Settle stream.
+    /// Handles a request on an Append or Settle stream.
     pub fn handle_request(&mut self, from: Actor, k: usize, call: Call, ask: Ask) {
         let replica = &self.replicas[k];
         if replica.group.is_none() && replica.hosted.is_some() {
@@ -352,7 +355,7 @@ impl World {
         });
     }
 
-    /// An answer leaves. A 250 is a promise.
+    /// Sends a response. A successful append is recorded as acknowledged.
     fn answer(&mut self, to: Actor, call: Call, answer: Answer) {
         if let (Call::Append { id }, Answer::Append(outcome, _)) = (call, &answer) {
             match outcome {
@@ -371,13 +374,14 @@ impl World {
     }
 }
 
-/// The command of an entry; `None`: the empty entry of a new leader.
+/// Returns an entry's command, or `None` for a new leader's empty entry.
 pub fn command_of<'a>(commands: &'a [LogEntry], context: &Bytes) -> Option<&'a LogEntry> {
     let number = <[u8; 8]>::try_from(&context[..]).ok()?;
     commands.get(u64::from_be_bytes(number) as usize)
 }
 
-/// Retries that come within a short run. `lifetime_ms`: until what is left of a message fails.
+/// Returns a retry policy fast enough for a short run. `lifetime_ms` is the time until a message
+/// expires.
 pub fn retry(lifetime_ms: u64, notice_ms: Option<u64>) -> Retry {
     Retry {
         first_ms: 3_000,
@@ -391,7 +395,7 @@ pub fn retry(lifetime_ms: u64, notice_ms: Option<u64>) -> Retry {
     }
 }
 
-/// Whether a replica's state machine is in force in which requests to open a lease session have an order.
+/// Returns whether the active state machine version orders requests to open lease sessions.
 pub fn opens_in_order(rows: &impl Rows) -> bool {
     rows.shard().version_in_force() > 1
 }

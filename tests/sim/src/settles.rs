@@ -1,4 +1,4 @@
-//! Results and releases on their way to the queue, asked again until there is an outcome.
+//! Sends a delivery node's results and releases to the queue, retrying until each has an outcome.
 
 use lease::ItemId;
 use lease::outcomes::{self, SettleFollowUp};
@@ -11,14 +11,14 @@ use crate::net::{Actor, Ask, Call, Packet};
 use crate::serve::SHARD;
 use crate::world::{STEP_MS, World};
 
-/// Steps after which a settle counts as unanswered.
+/// Steps after which a settle request times out.
 const RESPONSE_TIMEOUT_STEPS: u64 = 60;
-/// One settle in so many goes to another node than the leader.
+/// One in this many settles is sent to a random node instead of the leader.
 const MISROUTE_ONE_IN: u64 = 6;
-/// Old settles that a node may send again.
+/// Number of past settles kept for stale replays.
 const OLD_SETTLES: usize = 16;
 
-/// What the queue is to be told until there is an outcome.
+/// A settle request that is retried until it has an outcome.
 pub struct PendingSettle {
     number: u64,
     pub request: v1::SettleRequest,
@@ -69,7 +69,7 @@ impl World {
         }
     }
 
-    /// Asks a queue node, or anybody.
+    /// Sends a settle to `target`, or to a random queue node if `target` is empty.
     pub fn send_settle(
         &mut self,
         d: usize,
@@ -94,7 +94,7 @@ impl World {
             reports: Vec::new(),
         };
         let someone = self.rng.below(self.replicas.len() as u64) as usize;
-        // An answer may name a leader of before.
+        // Simulate a redirect to a former leader.
         let misled = !self.faults_stopped && self.rng.one_in(MISROUTE_ONE_IN);
         let target = target.parse().ok().filter(|_| !misled);
         let packet = Packet::Ask {
@@ -110,7 +110,7 @@ impl World {
         self.net.send(self.now, &mut self.rng, packet);
     }
 
-    /// What came of a settle; what has no outcome is asked again.
+    /// Handles a settle response, scheduling a retry if it has no outcome.
     pub fn handle_settle_response(&mut self, d: usize, call: Call, answer: &v1::SettleAnswer) {
         let Call::Settle { number, .. } = call else {
             return;
@@ -138,7 +138,7 @@ impl World {
                     let deliveries = &mut self.model.deliveries;
                     deliveries.transfer_grant(id(item), LeaseToken(asked), grant.0, grant.1);
                 }
-                // Answers to what was asked before are not about this.
+                // Use a new request number, so that earlier responses do not match.
                 self.push_settle(d, *request);
             }
             SettleFollowUp::Over { first: true } => node.leases.recovered_result_settled(SHARD),

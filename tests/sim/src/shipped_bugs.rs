@@ -1,4 +1,4 @@
-//! The bugs that can be planted in the code that ships, and where the simulator looks for each.
+//! The bugs that can be injected into production code, and where the simulator searches for each.
 
 use leader::Mutation as Leader;
 use lease::Mutation as Lease;
@@ -27,7 +27,7 @@ macro_rules! listed {
     }};
 }
 
-/// All of them, those of the simulator's own parts included.
+/// Returns all injectable bugs, including those in the simulator's own parts.
 pub fn all_bugs() -> Vec<Bug> {
     let mut bugs = own_bugs();
     // NoGate has its test in tests/sim/tests/gate.rs.
@@ -115,7 +115,8 @@ pub fn all_bugs() -> Vec<Bug> {
         RecordsUnlimited: Scenario(scenarios::a_shard_holds_a_limited_number_of_records),
             "a shard takes more records than its limit";
     });
-    // The state machine refuses what Hasty and PassesStale propose, so they are planted together with its bugs, below.
+    // The state machine refuses what Hasty and PassesStale propose, so they are planted together
+    // with its bugs, below.
     bugs.extend(listed! {
         leader: Leader except Hasty, PassesStale;
         HeadForBody: Seeds(Profile::Clients),

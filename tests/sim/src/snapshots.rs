@@ -1,6 +1,6 @@
-//! Snapshots between replicas of the simulation: made of what the state store has written down, late, lost on the way, or
-//! reported as lost though they arrived. The rows and bodies of one take the place of what a replica has in one step, as
-//! the batch of a real store does; the log follows, or the next start does it.
+//! Simulated snapshot transfer. Snapshots are built from flushed state, and may be delayed, lost or
+//! wrongly reported as lost. Installing one replaces a replica's state and bodies atomically, like
+//! a real store's batch. The log is reset afterwards, or at the next start.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,20 +14,20 @@ use crate::net::Packet;
 use crate::replica::FlushedState;
 use crate::world::{TICK_STEP_MS, World};
 
-/// Steps that one is on its way at most.
+/// Maximum steps that a snapshot is in transit.
 const TRANSIT_STEPS_MAX: u64 = 120;
 
-/// What one carries.
+/// The state and bodies in a snapshot.
 pub struct SnapshotContent {
     flushed: FlushedState,
-    /// By the index of their entries.
+    /// Bodies by entry index.
     bodies: BTreeMap<u64, Bytes>,
 }
 
-/// One on its way.
+/// A snapshot in transit.
 #[derive(Clone)]
 pub struct SnapshotTransfer {
-    /// Peer ids.
+    /// Peer ID of the sender. `to` is that of the receiver.
     from: u64,
     to: u64,
     id: u64,
@@ -36,19 +36,19 @@ pub struct SnapshotTransfer {
 }
 
 impl SnapshotTransfer {
-    /// The slot that it goes to.
+    /// Returns the index of the receiving replica.
     pub fn slot(&self) -> usize {
         slot_of(self.to)
     }
 }
 
-/// What a replica knows of snapshots.
+/// A replica's outgoing and incoming snapshots.
 #[derive(Default)]
 pub struct Snapshots {
     made: BTreeMap<u64, Arc<SnapshotContent>>,
-    /// Made, and not known to have arrived or failed: the last entry of each, by its id.
+    /// Last index of each snapshot whose transfer has no outcome yet, by snapshot ID.
     running: BTreeMap<u64, u64>,
-    /// By their ids.
+    /// Received snapshots, by ID.
     staged: BTreeMap<u64, Arc<SnapshotContent>>,
     install: Option<SnapshotMeta>,
 }
@@ -78,7 +78,8 @@ impl World {
         }
     }
 
-    /// Of what the state store has written down; not for one that was no member then.
+    /// Builds a snapshot from the flushed state. Returns `None` if `to` was not a member in that
+    /// state.
     fn make_snapshot(&mut self, k: usize, to: u64) -> Result<Option<SnapshotMeta>, String> {
         let id = self.rng.next();
         let replica = &mut self.replicas[k];
@@ -147,14 +148,14 @@ impl World {
         Ok(())
     }
 
-    /// The sender hears what became of it, always.
+    /// Reports a transfer's outcome to the sender. Only an injected bug loses the report.
     fn report_to_sender(&mut self, at: u64, sent: Packet) {
         if !self.planted.report_lost || self.rng.one_in(2) {
             self.net.schedule(at, sent);
         }
     }
 
-    /// What became of a snapshot reaches its sender.
+    /// Delivers a transfer's outcome to the sender.
     pub fn handle_snapshot_outcome(
         &mut self,
         from: u64,
@@ -172,8 +173,8 @@ impl World {
         self.input(k, Input::Snapshot(input))
     }
 
-    /// The log waits for a snapshot that is on its way: what follows it must be there when it has arrived, or it was for
-    /// nothing, and so is the next one.
+    /// Truncates the log and checks that the entries after an in-flight snapshot remain. Otherwise
+    /// that snapshot, and each later one, would be useless on arrival.
     pub fn truncate_log(&mut self, k: usize, first: u64) -> Result<(), String> {
         self.replicas[k].disk.truncate(first);
         let running = self.replicas[k].snapshots.running.values();
@@ -186,7 +187,7 @@ impl World {
         }
     }
 
-    /// It arrives. The sender always hears how it went, and not always the truth.
+    /// Receives a snapshot. The sender always gets an outcome, but it may be a false failure.
     pub fn receive_snapshot(&mut self, parcel: SnapshotTransfer) -> Result<(), String> {
         let SnapshotTransfer {
             from,
@@ -212,7 +213,7 @@ impl World {
         Ok(())
     }
 
-    /// Installs what Raft has taken, after all that was handed out before is applied.
+    /// Installs the snapshot that Raft accepted, once all earlier committed entries are applied.
     pub fn install(&mut self, k: usize) -> Result<(), String> {
         let replica = &self.replicas[k];
         if replica.snapshots.install.is_none()
@@ -236,7 +237,7 @@ impl World {
             .store_snapshot_bodies(made.id, &bodies);
         let kept = match kept {
             Ok(kept) => kept,
-            // The state is the old one; the process opens again with it.
+            // The old state is intact, and the process restarts with it.
             Err(trouble) => return self.handle_disk_error(k, trouble),
         };
         for ((index, _), at) in bodies.iter().zip(kept) {
@@ -269,7 +270,7 @@ impl World {
     }
 }
 
-/// A planted bug: what the snapshot has not stays.
+/// Injected bug: keeps state entries that the snapshot does not contain.
 fn merge(old: &mut MemoryRows, new: &mut MemoryRows) {
     fn keep<K: Clone, V: Clone>(old: &dyn Table<K, V>, new: &mut dyn Table<K, V>) {
         for (key, row) in old.range(None, usize::MAX) {

@@ -1,4 +1,4 @@
-//! A step of one replica: its clock, its disk, its log, its rows.
+//! One simulation step of a replica: clock, disk, log and state machine.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +48,7 @@ impl World {
         self.pump(k)
     }
 
-    /// A process begins on what its disk holds.
+    /// Starts a replica's process from its disk.
     pub fn start(&mut self, k: usize) -> Result<(), String> {
         let started = self.replicas[k].start(&self.knobs, &self.planted, &mut self.rng);
         if let Err(disk_error) = started {
@@ -91,7 +91,7 @@ impl World {
         Ok(())
     }
 
-    /// The disk failed a replica.
+    /// Handles a replica's disk error.
     pub fn handle_disk_error(&mut self, k: usize, disk_error: DiskError) -> Result<(), String> {
         match disk_error {
             DiskError::InvariantViolated(error) => Err(format!("replica {}: {error}", k + 1)),
@@ -113,7 +113,7 @@ impl World {
         }
     }
 
-    /// Now and then an idle log does its housework, and a replica tells of its room.
+    /// Occasionally runs log maintenance and broadcasts the replica's disk-full status.
     fn maintain_log(&mut self, k: usize) -> Result<(), String> {
         if self.replicas[k].disk.real.is_none() || !self.rng.one_in(15) {
             return Ok(());
@@ -137,7 +137,7 @@ impl World {
         }
         let peer = self.replicas[k].peer;
         self.input(k, Input::PeerFull { peer, full })?;
-        // Said again and again: a word can be lost.
+        // Repeat the status, because packets can be lost.
         if changed || self.rng.one_in(3) {
             for to in (0..self.replicas.len()).filter(|&to| to != k) {
                 let packet = Packet::Full { from: k, to, full };
@@ -147,7 +147,7 @@ impl World {
         Ok(())
     }
 
-    /// A step of the collector now and then; and the hand that applies moves the rows, to copies of what still lives.
+    /// Occasionally runs a garbage collector step, and points live bodies at their new copies.
     fn collect(&mut self, k: usize) -> Result<(), String> {
         let replica = &mut self.replicas[k];
         let hung = replica.hung_until > self.now;
@@ -167,7 +167,7 @@ impl World {
             let place = replica.live.get_mut(&it.index);
             match place.filter(|place| place.at == it.from) {
                 Some(place) => place.at = it.to,
-                // It died while it was copied.
+                // The body was deleted during the copy.
                 None if self.planted.move_dead_body => {
                     let bytes = 1;
                     replica.live.insert(
@@ -198,7 +198,7 @@ impl World {
         replica::majority_full(count, full)
     }
 
-    /// Reads for lagging followers.
+    /// Reads log entries for lagging followers.
     fn read(&mut self, k: usize) -> Result<(), String> {
         if !self.rng.one_in(3) {
             return Ok(());
@@ -272,7 +272,7 @@ impl World {
         Ok(())
     }
 
-    /// The state store writes itself down now and then, and tells the log what it needs no more.
+    /// Occasionally flushes the state store and lets the log truncate.
     fn flush_state(&mut self, k: usize) -> Result<(), String> {
         if !self.rng.one_in(self.knobs.flush_state_pause) {
             return Ok(());
@@ -330,7 +330,7 @@ impl World {
                 self.trace.fold_message(&message);
                 let (from, k) = (slot_of(message.from), slot_of(message.to));
                 if self.replicas[k].peer != message.to {
-                    // For a replica that the node has not, or not any more.
+                    // The node does not host this replica, or no longer does.
                     return Ok(());
                 }
                 let wall = self.replicas[from].wall(self.now);
@@ -407,7 +407,7 @@ impl World {
         }
     }
 
-    /// Takes a group's actions to where they go, until there are none.
+    /// Executes a Raft group's actions until none remain.
     pub fn pump(&mut self, k: usize) -> Result<(), String> {
         loop {
             let Some(group) = self.replicas[k].group.as_mut() else {
@@ -423,7 +423,7 @@ impl World {
         }
     }
 
-    /// Every body that is referred to is where the replica knows it to be: at most `most` messages are looked at.
+    /// Checks that the bodies of up to `most` messages are intact at their recorded locations.
     pub fn check_bodies(&mut self, k: usize, most: usize) -> Result<(), String> {
         let replica = &mut self.replicas[k];
         if replica.group.is_none() {
@@ -470,7 +470,7 @@ impl World {
         Ok(())
     }
 
-    /// What a peer can make grow stays within its bound.
+    /// Checks that the unapplied backlog, which a peer can grow, stays within its limit.
     fn check_backlog_bound(&mut self, k: usize) -> Result<(), String> {
         let replica = &self.replicas[k];
         let Some(group) = replica.group.as_ref() else {
@@ -478,11 +478,12 @@ impl World {
         };
         let limits = &self.knobs.limits;
         let status = group.status();
-        // What the disk held at the start is handed out at once, as places on the disk and not as octets in memory.
+        // Entries recovered at startup are all emitted at once, but as disk locations, which use
+        // little memory.
         if status.applied < replica.replays_to {
             return Ok(());
         }
-        // What was in the log before the limit was reached is handed out all the same.
+        // Entries appended before the limit was reached are still emitted.
         let most = limits.unapplied_bytes
             + limits.uncommitted_bytes
             + limits.committed_bytes_per_ready

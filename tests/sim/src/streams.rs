@@ -1,5 +1,5 @@
-//! Lease streams between delivery nodes and queue nodes: frames arrive in order or the stream breaks, and each end notices in its
-//! own time.
+//! Simulated Lease streams between delivery nodes and queue nodes. Frames arrive in order or the
+//! stream breaks, and each end detects the break independently.
 
 use std::collections::VecDeque;
 
@@ -13,7 +13,7 @@ use crate::net::{Actor, Packet};
 use crate::serve::{SHARD, opens_in_order};
 use crate::world::World;
 
-/// What is on its way, in both directions.
+/// A Lease stream, with the frames in flight in both directions.
 pub struct Stream {
     node: usize,
     to: usize,
@@ -22,24 +22,24 @@ pub struct Stream {
     broken: bool,
 }
 
-/// A delivery node's end.
+/// A delivery node's end of a Lease stream.
 pub struct Link {
-    /// By which the rules know it.
+    /// The link's ID in the `lease` state machine.
     serial: u64,
     stream: StreamId,
-    /// Credit that was given and is not used.
+    /// Flow-control credit that was granted but not yet used.
     unused_credit: u64,
 }
 
-/// Steps after which an end notices that its stream is broken, at most.
+/// Maximum steps until an end detects a broken stream.
 const DETECTION_STEPS_MAX: u64 = 120;
-/// Calm steps after which nothing of the trouble before is on its way.
+/// Fault-free steps after which no effects of earlier faults are in flight.
 const FAULT_AFTERMATH_STEPS: u64 = 600;
-/// How many times the room that it has a node claims that lies.
+/// Factor by which a faulty node overstates its credit.
 const CREDIT_INFLATION: u32 = 10;
 
 impl World {
-    /// A delivery node's stream to a queue node; false: nobody answers there.
+    /// Opens a delivery node's stream to a queue node. Returns `false` if that node is unreachable.
     pub fn open_stream(&mut self, d: usize, address: &str) -> bool {
         let Ok(to) = address.parse::<usize>() else {
             return false;
@@ -76,7 +76,8 @@ impl World {
         replica.group.is_none() && (replica.hosted.is_some() || replica.dead)
     }
 
-    /// Whether delivery nodes have their lease sessions, and queue nodes know of all the credit that was given and not used.
+    /// Returns whether every delivery node has its lease session, and the queue nodes know of all
+    /// unused credit.
     pub fn credit_is_known(&mut self) -> bool {
         let replicas = &mut self.replicas;
         self.deliveries.iter().all(|node| {
@@ -89,14 +90,14 @@ impl World {
         })
     }
 
-    /// A queue node's process ends, or its replica goes.
+    /// Breaks all streams to a queue node, when its process exits or its replica is removed.
     pub fn end_streams(&mut self, k: usize) {
         let of_node = self.streams.iter().filter(|(_, stream)| stream.to == k);
         let ids: Vec<_> = of_node.map(|(id, _)| *id).collect();
         ids.into_iter().for_each(|id| self.break_stream(id));
     }
 
-    /// A delivery node's process ends.
+    /// Breaks all streams of a delivery node, when its process exits.
     pub fn hang_up(&mut self, d: usize) {
         for (_, link) in std::mem::take(&mut self.deliveries[d].links) {
             self.break_stream(link.stream);
@@ -119,7 +120,8 @@ impl World {
         }
     }
 
-    /// An event of a leader. The body of a handout may have to be read before; without it, it does not go out.
+    /// Sends a leader's event to a delivery node. A leased item whose body cannot be read is not
+    /// sent.
     pub fn send_to_delivery(&mut self, k: usize, id: StreamId, outgoing: Outgoing) {
         let event = match outgoing {
             Outgoing::Event(event) => *event,
@@ -172,7 +174,7 @@ impl World {
         self.net.send_frame(self.now, &mut self.rng, packet);
     }
 
-    /// What is on its way is lost, and nothing more arrives.
+    /// Breaks a stream, dropping its frames in flight.
     fn break_stream(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) else {
             return;
@@ -184,7 +186,7 @@ impl World {
         }
     }
 
-    /// Who stands still does not read.
+    /// Returns the step until which a frame waits because its receiver is paused.
     pub fn frame_waits_until(&self, id: StreamId, up: bool) -> u64 {
         match self.streams.get(&id) {
             Some(stream) if up => self.replicas[stream.to].paused_until,
@@ -235,8 +237,8 @@ impl World {
         let replica = &mut self.replicas[k];
         match &request {
             Request::Hello(hello) => return replica.serving.streams.connected(id, hello),
-            // Under the first version requests have no order: one that came late would end the lease session of a later one,
-            // and so it would where that one was opened under the first version.
+            // Version 1 does not order open requests, so a late one could end a newer lease
+            // session, including one opened under version 1. Drop them.
             Request::Open(_) if !opens_in_order(&replica.rows) && self.is_ready_leader(k) => return,
             _ => {}
         }
@@ -273,7 +275,7 @@ impl World {
             .healed_at
             .is_some_and(|since| self.now > since + FAULT_AFTERMATH_STEPS);
         let node = &mut self.deliveries[d];
-        // What a stream still said before it was given up is old.
+        // Ignore events from an abandoned stream.
         let Some(link) = node.links.values_mut().find(|link| link.stream == id) else {
             return Ok(());
         };
@@ -291,7 +293,7 @@ impl World {
                 let held = item.and_then(|item| Some((item, node.leased.get(item)?.token)));
                 node.revoked_grants.extend(held);
             }
-            // A grant that got lost is noticed only after ten minutes.
+            // A lost lease grant is detected only after ten minutes.
             Some(Event::StillWorking(asked)) if long_calm => {
                 let item = lease::ItemId::from_wire(asked.item.as_ref());
                 let held = item.and_then(|item| node.leased.get(item));
@@ -315,7 +317,7 @@ impl World {
     }
 }
 
-/// What a node is given is what the edge sent.
+/// Returns whether `body` matches the size and digest in the handout.
 fn body_matches(handout: &v1::Handout, body: &[u8]) -> bool {
     let message = handout.message.as_ref();
     message.is_some_and(|message| {

@@ -1,4 +1,4 @@
-//! The trace of a run: a number that two runs of a seed must share, and lines for whoever reads one.
+//! The trace of a run: a hash that must be equal for two runs of a seed, and optional log lines.
 
 use leader::{Answer, StreamId};
 use mail::Ulid;
@@ -10,7 +10,7 @@ use replica::node::Message;
 
 use crate::net::{Actor, Call};
 
-/// Everything that matters, in order, in one number.
+/// A running hash of all significant events, in order.
 pub struct Trace {
     hash: u64,
     print: bool,
@@ -42,7 +42,7 @@ impl Trace {
         }
     }
 
-    /// A line, when somebody reads.
+    /// Prints a line if tracing is enabled.
     pub fn note(&self, now: u64, text: impl FnOnce() -> String) {
         if self.print {
             println!("{now:6} {}", text());

@@ -1,5 +1,5 @@
-//! The state machine itself: replicas of two program versions in one group, the entry that raises the version when all
-//! know it, and digests of rows that must be equal wherever an entry is applied.
+//! State machine versioning: mixed software versions in one group, the entry that raises the
+//! version once all support it, and state digests that must match on every replica.
 
 use mail::Digest;
 use queue::{Effect, LogEntry, Rows};
@@ -7,14 +7,15 @@ use queue::{Effect, LogEntry, Rows};
 use crate::world::World;
 
 impl World {
-    /// A process starts, perhaps with a newer program. Its chance is apart from that of the run.
+    /// Possibly upgrades a starting replica to the newest version, using a separate random source.
     pub fn upgrade(&mut self, k: usize) {
         if self.faults_stopped || self.upgrades.one_in(2) {
             self.replicas[k].supported_version = queue::version::NEWEST;
         }
     }
 
-    /// A program that does not know a command halts; here that is a failure, for the leader should have known.
+    /// Checks that a replica supports a command. A real node would halt; here it is a failure,
+    /// because the leader should not have proposed it.
     pub fn check_command_supported(
         &self,
         k: usize,
@@ -33,7 +34,8 @@ impl World {
         ))
     }
 
-    /// Digests what an entry wants digested, and holds it against the other replicas; where the next digest begins.
+    /// Computes the state digests that an entry requests and compares them across replicas. Returns
+    /// the start key of the next digest.
     pub fn verify_digests(
         &mut self,
         k: usize,
@@ -53,7 +55,8 @@ impl World {
         Ok(next)
     }
 
-    /// A planted drift: one replica reads an entry differently, as another program could.
+    /// Injected bug: one replica interprets an entry differently, as another software version
+    /// might.
     pub fn drift(&mut self, k: usize, index: u64) {
         if !self.planted.drift || k != 1 || !index.is_multiple_of(200) {
             return;
@@ -68,7 +71,7 @@ impl World {
 }
 
 impl crate::model::Model {
-    /// The same rows have the same digest, wherever they are.
+    /// Checks that all replicas have the same digest at `index`.
     fn digest(&mut self, index: u64, peer: u64, digest: Digest) -> Result<(), String> {
         match self.digests.insert(index, digest) {
             Some(other) if other != digest => Err(format!(

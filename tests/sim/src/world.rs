@@ -1,4 +1,4 @@
-//! The run of one seed: its phases, and what must be true at the end of each.
+//! One simulation run: its phases and the checks at the end of each.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -22,70 +22,76 @@ use crate::trace::Trace;
 #[cfg(test)]
 mod tests;
 
-/// Milliseconds that a step stands for in all that leaders and their clients measure: lease sessions of half a minute come and go in
-/// a short run.
+/// Milliseconds per step for leaders and their clients, so that 30 s lease sessions can expire
+/// within a short run.
 pub const STEP_MS: u64 = 100;
-/// The same for Raft, the control group and the collector, which are quicker: a tick of Raft is three steps, so 50 ms.
+/// Milliseconds per step for Raft, the control group and the garbage collector. A Raft tick is
+/// three steps, or 50 ms.
 pub const TICK_STEP_MS: u64 = 17;
-/// When the runs take place.
+/// The simulated start time, in Unix milliseconds.
 pub const EPOCH_MS: u64 = 1_760_000_000_000;
 
-/// Calm steps in which there must be a leader, and something acknowledged: 200 ticks.
+/// Fault-free steps (200 ticks) within which a leader must exist and acknowledge mail.
 const HEAL_STEPS: u64 = 600;
-/// Raft messages of this size carry one entry with mail at most.
+/// Raft messages of this size carry at most one entry with mail.
 const SMALL_MESSAGE_BYTES: u64 = 400;
-/// Calm steps after which an edge has given up whatever it waits for: its two minutes for an append, and some more.
+/// Fault-free steps within which an edge finishes or abandons every append: its two-minute timeout
+/// plus slack.
 const APPEND_TIMEOUT_STEPS: u64 = 7500;
-/// Calm steps, on the average, in which an entry is read, sent, written and answered where messages carry one entry each.
+/// Average fault-free steps to replicate one entry when each Raft message carries only one.
 const ENTRY_STEPS: u64 = 12;
-/// Calm steps in which everything must come to its end, even with one entry a message and one message at a time.
+/// Fault-free steps within which the queue must drain, even with one entry per message and one
+/// message in flight.
 const DRAIN_STEPS: u64 = 16_000;
-/// Calm steps for which the first item that is due may wait for a grant: many keepalives, each of which tells of room.
+/// Fault-free steps that the first due item may wait for a lease. Spans many keepalives, each of
+/// which reports credit.
 const DUE_ITEM_WAIT_MAX: u64 = 1200;
-/// What passes at the end in one leap: longer than finished ids and uploads are remembered.
+/// Time skipped at the end of a run. Exceeds the retention of finished IDs and uploads.
 const TIME_SKIP: Duration = Duration::from_secs(45 * 60);
-/// Calm steps after it in which what is outdated goes.
+/// Fault-free steps after the time skip within which expired state must be removed.
 const SWEEP_STEPS: u64 = 3000;
-/// Calm steps in which delivery nodes have lease sessions again, and their leader knows what they have room for.
+/// Fault-free steps within which delivery nodes must have lease sessions and the leader must know
+/// their credit.
 const CREDIT_STEPS: u64 = 2000;
-/// How far cluster time may be from true time: the tolerance of a leader, the usual offset of a wall clock, and some
-/// drift of a monotonic one.
+/// Maximum error of cluster time in ms: the leader's tolerance, a normal wall clock offset, and
+/// monotonic drift.
 const CLOCK_ERROR_MAX_MS: u64 = 60_000 + 3_000 + 30_000;
 
-/// What a run came to.
+/// Statistics of a completed run.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Outcome {
-    /// Messages that an edge sent something of.
+    /// Messages that an edge started to send.
     pub attempted: u64,
     /// Messages that were answered with 250.
     pub acked: u64,
-    /// Entries.
+    /// Committed log entries.
     pub committed: u64,
-    /// Grants.
+    /// Lease grants.
     pub grants: u64,
-    /// Messages whose time ran out.
+    /// Messages that expired.
     pub expired: u64,
-    /// Second deliveries by cause: died past the final dot, lost its journal, its lease session ran out.
+    /// Duplicate deliveries by cause: crash after the final dot, lost journal, expired lease
+    /// session.
     pub duplicates: [u64; 3],
-    /// Segments of real logs that were given back.
+    /// Segments released by real logs.
     pub recycled: u64,
-    /// Octets that collectors copied.
+    /// Bytes copied by garbage collectors.
     pub copied: u64,
-    /// Replicas that stopped for good.
+    /// Replicas that stopped permanently.
     pub dead: u64,
-    /// Replicas that began with an older program.
+    /// Replicas that started on an older software version.
     pub mixed: u64,
     /// Version of the state machine at the end.
     pub version: u32,
-    /// Entries at which rows were compared.
+    /// Entries at which state digests were compared.
     pub digests: u64,
     /// Batches of records that took effect.
     pub record_batches: u64,
-    /// Times that the group was placed anew.
+    /// Placement changes of the group.
     pub moves: u64,
     /// Snapshots that were installed.
     pub snapshots: u64,
-    /// Of everything that happened, in order.
+    /// Hash of all events, in order.
     pub hash: u64,
 }
 
@@ -97,41 +103,42 @@ pub struct World {
     pub edges: Vec<Edge>,
     pub deliveries: Vec<Delivery>,
     pub model: Model,
-    /// Every command by its number: an entry's context is the number.
+    /// All proposed commands. An entry's context is an index into this list.
     pub commands: Vec<LogEntry>,
     pub proposals: Vec<Vec<replica::node::Proposal>>,
     pub faults_stopped: bool,
-    /// Step of the heal.
+    /// The step at which faults stopped.
     pub healed_at: Option<u64>,
     pub no_new_mail: bool,
     pub faults: Faults,
     pub knobs: Knobs,
     pub planted: Planted,
     pub trace: Trace,
-    /// Where monotonic clocks began; only differences matter.
+    /// Origin of all monotonic clocks. Only differences matter.
     pub origin: Instant,
-    /// Time that passed in leaps, steps.
+    /// Steps skipped by fast-forwarding.
     pub skipped_steps: u64,
-    /// Replicas whose disk fails, or whose clock lies: few enough that a majority is sound.
+    /// Replicas whose disk will fail. Always a minority.
     pub failing_disks: BTreeSet<usize>,
     pub skewed_replica: Option<usize>,
-    /// How far all wall clocks are from true time, ms.
+    /// Offset of all wall clocks from true time, in ms.
     pub wall_shift: i64,
     pub attempted: u64,
-    /// Chance of upgrades, apart from that of everything else.
+    /// Random source for upgrades, separate from the rest of the simulation.
     pub upgrades: Rng,
     mixed: u64,
     pub churn: Option<Churn>,
-    /// Lease streams, with those that broke.
+    /// All Lease streams, including broken ones.
     pub streams: BTreeMap<StreamId, Stream>,
     pub next_stream: StreamId,
     /// Snapshots that were installed.
     pub snapshots: u64,
-    /// Of all queue nodes, as clients know them from the beginning.
+    /// The queue node addresses that clients are configured with.
     pub addresses: Vec<String>,
-    /// The first item that is due, since when it is, and how many items had expired by then.
+    /// The first due item, the step since which it has been first, and the expiry count at that
+    /// step.
     head: Option<(queue::ItemId, u64, u64)>,
-    /// What a leader's decision found wrong.
+    /// An invariant violation, reported at the end of the step.
     pub failure: Option<String>,
 }
 
@@ -150,7 +157,7 @@ impl World {
         };
         let mut peers = members.voters.clone();
         if churn.is_some() {
-            // Nodes that may be added, without a replica.
+            // Reserve slots for nodes that may be added later.
             peers.resize(churn::NODES as usize, 0);
         }
         let count = peers.len();
@@ -160,7 +167,8 @@ impl World {
             .map(|peer| Replica::new(peer, &members, &faults, &mut rng))
             .collect();
         let mut upgrades = Rng::new(seed ^ 0x7665_7273_696F_6E73);
-        // In two of three seeds some begin with an older program: that of version 1, the first release, or the one before the newest.
+        // In two of three seeds, some replicas start on an older version: 1, 3 (the first release)
+        // or the second newest.
         let old = match seed % 6 {
             1 | 4 => 1,
             2 => 3,
@@ -213,7 +221,7 @@ impl World {
         }
     }
 
-    /// Chaos, heal, quiesce, settle, and a leap of time.
+    /// Runs all phases: inject faults, heal, stop new mail, drain, and skip ahead in time.
     pub fn run(mut self, chaos: u64) -> Result<Outcome, String> {
         let outcome = self.phases(chaos);
         self.planted.clear();
@@ -260,7 +268,7 @@ impl World {
         let takes_mail =
             |world: &World| world.model.committed() > committed && world.model.acked.len() > acked;
         self.steps(HEAL_STEPS)?;
-        // An entry with mail fills a small message too.
+        // One entry with mail also fills a small Raft message, which slows catch-up.
         let is_slow = self.knobs.limits.message_bytes <= SMALL_MESSAGE_BYTES;
         for _ in 0..u64::from(is_slow) * ENTRY_STEPS * behind / 20 {
             if !takes_mail(self) {
@@ -280,11 +288,12 @@ impl World {
         })?;
         self.note(|| "settle".into());
         self.until(DRAIN_STEPS, "the queue does not drain", |world| {
-            // An append may be acknowledged and not applied: its item is not seen yet.
+            // An acknowledged append may not be applied yet, in which case its item is not visible.
             world.model.applied() == world.model.committed() && world.model.undelivered() == 0
         })
         .map_err(|error| format!("{error}\n    {}", self.model.first_undelivered()))?;
-        // A learner whose log is no faster than the mail gets there only when there is no more of it.
+        // A learner that replicates no faster than mail arrives catches up only after the mail
+        // stops.
         self.converge()?;
         self.check_replicas_converge()?;
         self.note(|| "leap".into());
@@ -303,7 +312,7 @@ impl World {
         self.model.check_no_message_lost()
     }
 
-    /// All faults end; disks that failed stay dead.
+    /// Stops all faults. Failed disks stay dead.
     fn heal(&mut self) {
         self.faults_stopped = true;
         self.healed_at = Some(self.now);
@@ -314,7 +323,7 @@ impl World {
             (replica.hung_until, replica.slow_until) = (0, 0);
             replica.paused_until = replica.paused_until.min(self.now);
             replica.down_until = replica.down_until.min(self.now + 60);
-            // The rolling upgrade comes to its end.
+            // Complete the rolling upgrade.
             replica.supported_version = queue::version::NEWEST;
         }
         for delivery in &mut self.deliveries {
@@ -322,7 +331,7 @@ impl World {
         }
     }
 
-    /// All clocks go on at once, as if nobody had asked anything for a long time.
+    /// Fast-forwards all clocks, as after a long idle period.
     fn skip_time(&mut self) {
         self.skipped_steps += TIME_SKIP.as_millis() as u64 / STEP_MS;
         for replica in &mut self.replicas {
@@ -333,7 +342,7 @@ impl World {
         }
     }
 
-    /// Every replica that lives comes to the same rows.
+    /// Checks that all live replicas converge to the same state.
     fn check_replicas_converge(&mut self) -> Result<(), String> {
         self.until(DRAIN_STEPS, "replicas stay behind", |world| {
             let end = world.model.applied();
@@ -372,7 +381,8 @@ impl World {
         ))
     }
 
-    /// Entries that a voter lacks which another has: a new leader commits nothing of its own before a majority has them.
+    /// Returns how many entries the slowest voter lags by. A new leader cannot commit until a
+    /// majority has them.
     fn max_voter_lag(&self) -> u64 {
         let voters = self.model.latest_voters();
         let votes = |it: &&Replica| self.churn.is_none() || voters.contains(&it.peer);
@@ -386,7 +396,7 @@ impl World {
         lasts().max().unwrap_or(0) - lasts().min().unwrap_or(0)
     }
 
-    /// Calm steps that so many entries take more than others, where messages carry one entry each.
+    /// Returns the extra steps needed for `entries` when each Raft message carries only one entry.
     pub(super) fn entry_steps(&self, entries: u64) -> u64 {
         match self.knobs.limits.message_bytes {
             0 => ENTRY_STEPS * entries,
@@ -394,7 +404,7 @@ impl World {
         }
     }
 
-    /// Where each replica stands, a line each, and how much at once they may send.
+    /// Describes each replica's status and the replication limits, for failure messages.
     fn describe_replicas(&self) -> String {
         let groups = self
             .replicas
@@ -406,7 +416,7 @@ impl World {
         format!("{lines}\n    {:?}", self.knobs.limits)
     }
 
-    /// What is due is granted within a bound, once nothing goes wrong.
+    /// Checks that the first due item is leased within a bound once faults have stopped.
     fn check_due_item_progress(&mut self) -> Result<(), String> {
         let time = self.model.rows.shard().time;
         let first = self.model.rows.due().range(None, 1).pop();
@@ -417,7 +427,7 @@ impl World {
         };
         match self.head {
             Some((item, since, expired)) if item == key.item => {
-                // Each expiry takes an entry, and lease sessions and grants wait behind them in the log.
+                // Each expiry takes a log entry, and lease sessions and grants queue behind them.
                 let most = DUE_ITEM_WAIT_MAX + self.entry_steps(self.model.expired - expired);
                 if self.now - since > most {
                     return Err(format!(
@@ -461,7 +471,7 @@ impl World {
         self.trace.note(self.now, text);
     }
 
-    /// The end of a run is a part of it.
+    /// Adds the final state to the trace hash.
     fn fold_rows(&mut self) {
         let state = self.model.rows.shard();
         let words = [

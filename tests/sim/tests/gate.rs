@@ -1,5 +1,6 @@
-//! The gate of a leader whose own vote is not durable. With three voters it never shows: a candidate's vote is durable
-//! before anybody else's counts. One voter and a learner show it: the voter leads by its own vote alone.
+//! Tests that a leader sends nothing until its own vote is durable. Three voters never expose this,
+//! because a candidate's vote is durable before others count. One voter and a learner do, because
+//! the voter wins with its own vote alone.
 
 use replica::node::{Action, Group, GroupConfig, Input, Membership};
 use replica::storage::{CacheBudget, GroupLog};
@@ -19,7 +20,8 @@ fn single_voter() -> Group {
     Group::new(config, log, HardState::default(), 0).expect("an empty disk is a good start")
 }
 
-/// What leaves before the first write is durable, and what after.
+/// Runs an election. Returns the number of messages sent before and after the first write is
+/// durable.
 fn election(group: &mut Group) -> (usize, usize) {
     let mut numbers = Vec::new();
     let mut count = |actions: Vec<Action>| {

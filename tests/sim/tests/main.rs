@@ -1,15 +1,17 @@
-//! The simulation of a shard (`sim`): every profile over many seeds. A failing seed is replayed with
-//! `SEED=n cargo test -p sim -- --nocapture PROFILE`. See tests/README.md.
+//! The simulation of a shard (`sim`): every profile over many seeds. A failing seed is replayed
+//! with `SEED=n cargo test -p sim -- --nocapture PROFILE`. See tests/README.md.
 
 mod gate;
 mod scenarios;
 
 use sim::{Planted, Profile, env_number, run, run_all};
 
-/// Seeds of a usual run: below a hundred, a vote that is not waited for stays unnoticed.
+/// Default number of seeds. With fewer than a hundred, a missing wait for a durable vote goes
+/// undetected.
 const SEEDS: u64 = 128;
 
-/// `SEED=n`: one seed with its trace. `SEEDS=n`, `FROM=n`: so many. `PROFILE=name`: only that profile.
+/// Runs a profile. `SEED=n` runs one seed with its trace, `SEEDS=n` and `FROM=n` select a range,
+/// and `PROFILE=name` skips other profiles.
 fn check_profile(profile: Profile) {
     let wanted = std::env::var("PROFILE").ok();
     if wanted.is_some_and(|wanted| wanted != profile.name()) {
@@ -113,7 +115,7 @@ fn replicas_of_two_versions_raise_the_version_together() {
     assert!(batches > 100, "only {batches} batches of records");
     for outcome in runs {
         assert_eq!(outcome.version, queue::version::NEWEST);
-        // A leader compares some seconds after its election, and then every ten minutes.
+        // A leader compares digests a few seconds after its election, and then every ten minutes.
         assert!(outcome.digests > 1, "hardly any digests: {outcome:?}");
     }
 }

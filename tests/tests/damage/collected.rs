@@ -1,6 +1,6 @@
-//! One byte of one node's disk is not what was written, in bodies that were written again (RELOCATED_BODY): by the collector,
-//! in segments of its own that no start reads, and by the node itself, in the log, when a body came from another replica. The
-//! other kinds of records are in `records`.
+//! Single-bit corruption in rewritten bodies (`RELOCATED_BODY`). The garbage collector writes them
+//! to its own segments, which startup does not read. A node also writes them to the log when it
+//! repairs a body from another replica. `records` covers the other record types.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,32 +18,33 @@ use harness::process::{Client, Cluster, Load, Sink, Spec, judge};
 use proto::client::QueueClient;
 use proto::v1::{AdminAction, ItemFilter};
 
-/// RELOCATED_BODY.
+/// The record type of `RELOCATED_BODY`.
 const RELOCATED_BODY: u8 = 6;
-/// Of what passes the last one of so many is parked: some in each segment, which are copied when the segment is given back.
+/// One in this many messages stays queued, so that every segment has bodies to copy when it is
+/// collected.
 const PARKED_ONE_IN: u64 = 10;
-/// Copies that are waited for.
+/// Number of relocated bodies to wait for.
 const COPIES: usize = 40;
-/// Bodies of which one octet is turned over: in the header, in the body, in the digest that the collector took of it.
+/// Number of records to corrupt, split among the header, the body and the collector's digest.
 const CORRUPTED_COUNT: usize = 4 * 3;
-/// More messages than anybody waits for.
+/// A message count that no test reaches.
 const ENDLESS: u64 = 1_000_000;
-/// Between two looks.
+/// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 fn is_parked(id: u64) -> bool {
     id % PARKED_ONE_IN == PARKED_ONE_IN - 1
 }
 
-/// What the collector copied, at this moment.
+/// Returns the records that the garbage collector has copied so far.
 fn copies(data: &Path) -> Vec<Record> {
-    // A segment may go while they are read: then there is another look.
+    // A segment may be deleted during the read. The caller polls again.
     let all = records(data).unwrap_or_default();
     let copied = |r: &Record| r.kind == RELOCATED_BODY && r.is_collected();
     all.into_iter().filter(copied).collect()
 }
 
-/// The messages in a record.
+/// Returns the IDs of the messages in a record.
 fn ids(record: &Record) -> Vec<u64> {
     let bytes = std::fs::read(&record.file).unwrap();
     let from = record.offset + HEADER_BYTES;
@@ -54,7 +55,8 @@ fn ids(record: &Record) -> Vec<u64> {
         .collect()
 }
 
-/// The copies that mail refers to, by entry: some are copied a second time.
+/// Returns the copies of still-queued messages, by entry. An entry may have been copied more than
+/// once.
 fn live_copies(data: &Path) -> BTreeMap<(u32, u64), Vec<Record>> {
     let mut living: BTreeMap<_, Vec<Record>> = BTreeMap::new();
     for copy in copies(data) {
@@ -65,7 +67,7 @@ fn live_copies(data: &Path) -> BTreeMap<(u32, u64), Vec<Record>> {
     living
 }
 
-/// Lets mail pass until there are copies, and waits until there come no more.
+/// Sends mail until enough bodies are relocated, then waits for collection to stop.
 async fn collect(cluster: &mut Cluster, client: &mut Client) {
     let data = cluster.data(DAMAGED_NODE);
     let until = Instant::now() + WAIT_TIMEOUT;
@@ -79,7 +81,8 @@ async fn collect(cluster: &mut Cluster, client: &mut Client) {
     }
     client.stop().await;
     let until = Instant::now() + WAIT_TIMEOUT;
-    // It goes on while the disk is pressed, and a copy is what counts after the flush of the state that names it.
+    // Collection continues under disk pressure, and a copy takes effect only after the next state
+    // flush.
     loop {
         tokio::time::sleep(2 * FLUSH_WAIT).await;
         let now = copies(&data).len();
@@ -90,13 +93,13 @@ async fn collect(cluster: &mut Cluster, client: &mut Client) {
     }
 }
 
-/// All that waits is tried again: whoever leads reads its body.
+/// Retries all waiting items, which makes the leader read their bodies.
 async fn retry(admin: &QueueClient) {
     let waiting = ItemFilter {
         state: "Waiting".to_owned(),
         ..ItemFilter::default()
     };
-    // Where nobody leads just now it is tried again by itself, a little later.
+    // Items of a leaderless shard are retried automatically a little later.
     if let Ok((items, _)) = admin.admin().list(&waiting, 1_000).await {
         let items = items.into_iter().filter_map(|i| i.item).collect();
         let (action, reason) = (AdminAction::Retry, "its body is to be read");
@@ -104,7 +107,7 @@ async fn retry(admin: &QueueClient) {
     }
 }
 
-/// Waits until the hurt node leads all groups.
+/// Waits until the corrupted node leads all groups.
 async fn wait_until_leads_all(admin: &QueueClient) {
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
@@ -124,7 +127,7 @@ async fn wait_until_leads_all(admin: &QueueClient) {
     }
 }
 
-/// Turns over one octet in each of some living copies; which entries they are of.
+/// Flips one bit in each of several live copies, and returns their entries.
 fn corrupt_copies(data: &Path) -> BTreeSet<(u32, u64)> {
     let living = live_copies(data);
     assert!(
@@ -143,8 +146,8 @@ fn corrupt_copies(data: &Path) -> BTreeSet<(u32, u64)> {
             flip_bit(&copy.file, at).unwrap();
         }
     }
-    // Of these segments nobody reads more than the records that mail refers to (but the scrubber, some time): their own headers
-    // and the ends of their batches say nothing that is needed.
+    // Apart from the scrubber, only referenced records of these segments are read, so segment
+    // headers and batch ends may be corrupt too.
     let segment = &hit[0].1[0].file;
     flip_bit(segment, 20).unwrap();
     let all = records(data).unwrap();
@@ -165,7 +168,7 @@ async fn trap_9_corrupt_relocated_body_loses_no_mail() {
     let sink = Sink::with(Box::new(verdict), Duration::ZERO).await.unwrap();
     let mut spec = Spec::full(&[("live.test", sink.port), ("parked.test", sink.port)]);
     (spec.edges, spec.deliveries) = (1, 1);
-    // A disk that is pressed soon, so that the collector waits for seconds and not for a minute.
+    // A small disk comes under pressure early, so the collector waits seconds instead of a minute.
     for name in HEALTHY_NODES.into_iter().chain([DAMAGED_NODE]) {
         let disk = ["--disk-bytes", "64MiB", "--segment-bytes", "1MiB"];
         spec = spec.with(name, &disk);
@@ -182,12 +185,13 @@ async fn trap_9_corrupt_relocated_body_loses_no_mail() {
     let mut client = Client::start(&cluster.edges, load);
     collect(&mut cluster, &mut client).await;
     stop(&mut cluster).await.unwrap();
-    // From now on what lives stays where it is.
+    // Remove the disk pressure, so that live bodies are not moved again.
     cluster
         .set_argument(DAMAGED_NODE, "--disk-bytes", "1GiB")
         .unwrap();
 
-    // No start reads the collector's segments: what is damaged is met by whoever reads it, and comes from another replica.
+    // Startup does not read the collector's segments. Corruption is found on read and repaired from
+    // another replica.
     let data = cluster.data(DAMAGED_NODE);
     let hit = corrupt_copies(&data);
     let from = cluster.full_log(DAMAGED_NODE).unwrap().len();
@@ -208,7 +212,8 @@ async fn trap_9_corrupt_relocated_body_loses_no_mail() {
     );
     stop(&mut cluster).await.unwrap();
 
-    // What was mended is in the log, whose batches a start believes as a whole or not at all.
+    // Repaired bodies are written to the log, whose batches startup accepts only if they are
+    // intact.
     let all = records(&data).unwrap();
     let again: Vec<&Record> = all
         .iter()
@@ -236,7 +241,7 @@ async fn trap_9_corrupt_relocated_body_loses_no_mail() {
     meanwhile.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     flip_bit(&again[0].file, again[0].offset + 20).unwrap();
 
-    // Their bodies come once more.
+    // Corrupt repaired bodies are fetched again.
     let last = again[again.len() - 1].entry();
     for record in again.iter().filter(|r| r.entry() == last) {
         flip_bit(&record.file, record.body_offset()).unwrap();
@@ -247,7 +252,7 @@ async fn trap_9_corrupt_relocated_body_loses_no_mail() {
         .await
         .unwrap();
 
-    // All of it arrives, from this node's disk.
+    // All mail is delivered, read from this node's disk.
     wait_until_leads_all(&admin).await;
     open.store(true, Ordering::SeqCst);
     let until = Instant::now() + WAIT_TIMEOUT;

@@ -1,6 +1,5 @@
-//! One byte of one node's disk is not what was written, in a file that is neither a segment of the log nor a table of the
-//! metadata (those are in `records`): the files beside them, and a journal of the metadata that was sealed. The node does
-//! without it, or stays away with a text that says what to do.
+//! Single-bit corruption in a node's auxiliary files and in sealed metadata journals. `records`
+//! covers log segments and metadata tables. The node must recover, or refuse to start with advice.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -17,11 +16,11 @@ use proto::client::{AppendResult, QueueClient};
 use proto::v1::append_request::What;
 use proto::v1::{self, AdminAction, ItemFilter};
 
-/// Between two looks.
+/// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Nodes say all that there is to say of themselves within this after a start.
+/// Time after startup within which nodes have finished announcing themselves.
 const QUIET_PERIOD: Duration = Duration::from_secs(3);
-/// What a queue node has in its data directory. LOCK is empty, and what counts is who holds it.
+/// The entries of a queue node's data directory. `LOCK` is empty; only the lock on it matters.
 const FILES: [&str; 7] = [
     "IDENTITY",
     "LOCK",
@@ -31,11 +30,12 @@ const FILES: [&str; 7] = [
     "log",
     "meta",
 ];
-/// Domain of mail that fills the metadata and is never delivered.
+/// Domain of undelivered mail that fills the metadata store.
 const BALLAST: &str = "ballast.test";
-/// Appends of it at a time.
+/// Number of concurrent filler appends.
 const CONCURRENT_APPENDS: usize = 16;
-/// Recipients of such a message: seven items with as many as one may have. As much as an edge may say of one message.
+/// Items per filler message. Seven items with the maximum number of recipients make the largest
+/// envelope that an edge may send.
 const ITEMS: usize = 7;
 const RECIPIENTS_PER_ITEM: usize = 100;
 
@@ -52,7 +52,7 @@ async fn wait_for_content(file: &Path, wanted: &[u8]) {
     }
 }
 
-/// What a file holds when nothing has changed it for a while.
+/// Returns a file's content once it has stopped changing.
 async fn read_when_stable(file: &Path) -> Vec<u8> {
     let (mut read, mut since) = (std::fs::read(file).unwrap(), Instant::now());
     while since.elapsed() < QUIET_PERIOD {
@@ -65,8 +65,9 @@ async fn read_when_stable(file: &Path) -> Vec<u8> {
     read
 }
 
-/// IDENTITY is in `damage`. What rots in `snap-in` while a snapshot is received is told by a checksum each time that it is
-/// read (unit tests `snapshot`); that takes seconds, which no test hits from outside, and no start believes any of it.
+/// `IDENTITY` is covered elsewhere in `damage`. Corruption in `snap-in` is caught by a checksum on
+/// every read (see the `snapshot` unit tests). That window is too short to hit from outside, and
+/// startup discards the directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
     let sink = Sink::start().await.unwrap();
@@ -81,7 +82,8 @@ async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
     assert_eq!(names, FILES, "a new file: what does damage of it do?");
     assert_eq!(std::fs::read(data.join("LOCK")).unwrap(), b"");
 
-    // Who the other nodes are: the control group's leader says it again. In the checksum, in the middle, at the end.
+    // The control group's leader resends the node list. Corrupt the checksum, the middle and the
+    // end.
     let nodes = data.join("NODES");
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     let whole = read_when_stable(&nodes).await;
@@ -104,8 +106,8 @@ async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     stop(&mut cluster).await.unwrap();
 
-    // What nobody reads: a file that was being replaced when a process died, a snapshot that was never installed, the room
-    // of a segment that is yet to be.
+    // Files that are never read: a half-written replacement, an uninstalled snapshot and a spare
+    // segment.
     for name in ["IDENTITY.new", "NODES.new"] {
         std::fs::write(data.join(name), "postroad sto").unwrap();
     }
@@ -122,7 +124,7 @@ async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
     assert!(!staged.exists(), "none outlives a start");
     stop(&mut cluster).await.unwrap();
 
-    // That it is there is what counts: the node was put aside, whatever can still be read of why.
+    // The file's presence quarantines the node, even if the reason in it is corrupt.
     let aside = data.join("QUARANTINED");
     let reason = "this replica's rows differ from those of nodes [1, 3]: start a node with a new node id in its place";
     std::fs::write(&aside, reason).unwrap();
@@ -142,7 +144,7 @@ async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
     deliver(&mut cluster, &[&client], &sink).await.unwrap();
 }
 
-/// The journals of the metadata, oldest first: the last one is written into, the others are sealed.
+/// Returns the metadata journals, oldest first. All but the last are sealed.
 fn journals(data: &Path) -> Vec<PathBuf> {
     let number = |path: &PathBuf| -> Option<u64> {
         let digits = path.file_name()?.to_str()?.strip_suffix(".jnl")?;
@@ -155,7 +157,7 @@ fn journals(data: &Path) -> Vec<PathBuf> {
     journals
 }
 
-/// A message with an envelope of nearly a quarter of a mebibyte, of addresses as long as the queue takes them.
+/// Appends a message with an envelope of nearly 256 KiB, using maximum-length addresses.
 async fn append_ballast(client: &QueueClient) {
     let id = client.new_message_id(queue::wall_ms(), rand::random());
     let shard = client.view().shard_of(id);
@@ -175,7 +177,7 @@ async fn append_ballast(client: &QueueClient) {
     let facts = message.facts.as_mut().expect("they were just made");
     facts.items = (0..ITEMS).map(item).collect();
     let result = client.append(shard, What::Append(message)).await;
-    // As good: the answer to the first try was lost.
+    // `AlreadyQueued` means that the response to the first attempt was lost.
     let taken = [AppendResult::Created, AppendResult::AlreadyQueued];
     assert!(taken.contains(&result), "{result:?}");
 }
@@ -193,8 +195,8 @@ async fn seal_a_journal(client: &QueueClient, data: &Path) {
     println!("{count} messages until a journal was sealed");
 }
 
-/// A journal stays after it is sealed until the last table has what is in it, and all of it was synced: so any damage in it
-/// is a loss, that of its last batch too. fjall would leave out the batch, and all that follow it.
+/// A sealed journal is fully synced and kept until all tables have its data, so any corruption,
+/// even in its last batch, is data loss. fjall would skip that batch and all later ones.
 #[tokio::test(flavor = "multi_thread")]
 async fn trap_9_corrupt_sealed_metadata_journal_blocks_startup() {
     let sink = Sink::start().await.unwrap();

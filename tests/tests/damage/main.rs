@@ -1,4 +1,4 @@
-//! One byte of one node's disk is not what was written: real processes.
+//! Disk corruption tests with real processes: one flipped bit on one node.
 
 mod collected;
 mod files;

@@ -1,9 +1,9 @@
-//! One byte of one node's disk is not what was written (nats#7549, rabbit#4251), in each kind of record and of file: the
-//! body comes from another replica, or the node stays away with a text that says what to do. The others keep serving,
-//! nothing is deleted, and every message arrives as it was sent.
+//! Single-bit corruption in each record type and file type of one node (nats#7549, rabbit#4251).
+//! The body is repaired from another replica, or the node refuses to start with advice. The other
+//! nodes keep serving, nothing is deleted, and every message arrives intact.
 //!
-//! Bodies that were written again are in `collected`, the files beside log and metadata, and journals of the metadata
-//! that were sealed, in `files`, the only copy of all in `salvage`.
+//! See `collected` for relocated bodies, `files` for auxiliary files and sealed metadata journals,
+//! and `salvage` for corruption of the only replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ async fn cluster_with_queued_mail(sink: &Sink) -> (Cluster, Client) {
         size_range: (3_000, 9_000),
         ..Load::new(size(320, 2_000), &["d0.test"])
     };
-    // Small segments: two of them, so that one begins with STATE records.
+    // Use small segments, so that there is a second one, which starts with STATE records.
     fill_and_stop(sink, "1MiB", load).await.unwrap()
 }
 
@@ -29,8 +29,8 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
     let sink = Sink::start().await.unwrap();
     let (mut cluster, client) = cluster_with_queued_mail(&sink).await;
     let data = cluster.data(DAMAGED_NODE);
-    // All kinds but RELOCATED_BODY, which a log without damage has none of. 4, 5 and 8 no program ever wrote: this fails when it
-    // meets one.
+    // Covers all types except `RELOCATED_BODY`, which an undamaged log lacks. Types 4, 5 and 8 are
+    // never written; finding one fails the test.
     let all = records(&data).unwrap();
     let first = |what: &str, wanted: &dyn Fn(&Record) -> bool| {
         let found = all.iter().find(|r| wanted(r));
@@ -76,7 +76,7 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
             &["IDENTITY is damaged", "new node id"],
         ),
     ];
-    // One of each kind of file of the metadata store: by name in the first table's directory and above.
+    // Pick one metadata file of each kind, identified by directory depth and name without digits.
     let mut kinds = BTreeMap::new();
     for (path, length) in all_files(&data.join("meta"))
         .unwrap()
@@ -110,14 +110,15 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
                 let has_advice = text.iter().chain(always).all(|t| said.contains(t));
                 assert!(has_advice, "{what}: {said}");
             }
-            // Some of the metadata store's bytes say nothing, or only what it can do without.
+            // Some metadata bytes are unused or dispensable.
             StartOutcome::Ready => {
                 assert!(what.starts_with("metadata"), "{what}");
                 stop(&mut cluster).await.unwrap();
             }
         }
         let after = all_files(&data).unwrap();
-        // The metadata store tidies up when it is opened; what it can no longer use is in the log, or with the others.
+        // The metadata store cleans up when it opens. Anything that it drops is still in the log or
+        // on other replicas.
         let ours = before
             .keys()
             .filter(|path| !path.starts_with(data.join("meta")))
@@ -139,7 +140,7 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
         }
         wait_for_healthy_nodes(&mut cluster).await.unwrap();
     }
-    // The others took mail all the while.
+    // The other nodes kept accepting mail.
     let more = Load {
         first: 1_000_000,
         ..Load::new(20, &["d0.test"])
@@ -147,7 +148,7 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
     let mut meanwhile = Client::start(&cluster.edges, more);
     meanwhile.wait_until_done(WAIT_TIMEOUT).await.unwrap();
 
-    // Octets behind a batch say nothing; damaged bodies come from another replica.
+    // Padding after a batch is ignored, and corrupt bodies are repaired from another replica.
     let gap = all.iter().zip(all.iter().skip(1)).find(|(a, b)| {
         a.kind == 9 && a.file == b.file && b.offset > a.offset + HEADER_BYTES + a.payload
     });
@@ -159,7 +160,7 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     let bodies: BTreeSet<_> = bodies.into_iter().map(Record::entry).collect();
     wait_until_repaired(&mut cluster, 0, &bodies).await.unwrap();
-    // The references are durable by now; from here on it needs nobody's help for them.
+    // Once the new locations are durable, the node no longer needs its peers for these bodies.
     tokio::time::sleep(FLUSH_WAIT).await;
     stop(&mut cluster).await.unwrap();
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
@@ -168,13 +169,14 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
         .unwrap();
 }
 
-/// A hand, or a file system check, removed a segment of the log. While a group's log still needs entries of it, the node stays
-/// away with a text; when none does, the mail that lives in it is missed at the start and comes from the other replicas.
+/// Simulates a log segment deleted by an administrator or by fsck. If a group's log still needs its
+/// entries, the node refuses to start with advice. Otherwise startup detects the missing bodies and
+/// fetches them from other replicas.
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_segment_is_detected_and_no_mail_is_lost() {
     let sink = Sink::start().await.unwrap();
     let (mut cluster, client) = cluster_with_queued_mail(&sink).await;
-    // More segments, of which the last ones say that the first is truncated.
+    // Write more segments, so that later ones record the first as truncated.
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     let more = Load {
         first: 1_000_000,
@@ -207,13 +209,13 @@ async fn deleted_segment_is_detected_and_no_mail_is_lost() {
             .unwrap();
     }
     let missing = "a segment of the log is missing";
-    // It may have said much since.
+    // Search the full log, because the line may no longer be in the tail.
     let full_log = cluster.full_log(DAMAGED_NODE).unwrap();
     assert!(full_log.contains(missing), "{}", log_tail(&mut cluster));
     wait_until_repaired(&mut cluster, 0, &bodies).await.unwrap();
     tokio::time::sleep(FLUSH_WAIT).await;
     stop(&mut cluster).await.unwrap();
-    // Whole again.
+    // The node is fully repaired.
     assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
     assert!(!log_tail(&mut cluster).contains(missing));
     deliver(&mut cluster, &[&client, &second], &sink)
@@ -221,8 +223,8 @@ async fn deleted_segment_is_detected_and_no_mail_is_lost() {
         .unwrap();
 }
 
-/// Its supervisor put an empty volume under the log: whoever remembers no vote must not vote (rabbit#12366,
-/// restate#2415).
+/// Simulates an empty volume mounted in place of the log. A node that has lost its vote record must
+/// not vote (rabbit#12366, restate#2415).
 #[tokio::test(flavor = "multi_thread")]
 async fn trap_14_node_with_identity_but_no_log_refuses_to_start() {
     let mut spec = Spec::full(&[("d0.test", 1)]);

@@ -1,4 +1,5 @@
-//! There was one copy, and its disk rots: what is readable is written out, what is not is named.
+//! Salvages a corrupt single replica: readable messages are exported and unreadable ones are
+//! listed.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -9,7 +10,7 @@ use harness::process::node::program;
 use harness::process::records::{Record, flip_bit, records};
 use harness::process::{Client, Cluster, Load, Spec};
 
-/// Runs `postroad queue salvage`: its exit code, and what it wrote by file name.
+/// Runs `postroad queue salvage`. Returns its exit code and the files that it wrote, by name.
 fn salvage(data: &Path, out: &Path) -> (Option<i32>, BTreeMap<String, Vec<u8>>) {
     let ran = std::process::Command::new(program().unwrap())
         .args(["queue", "salvage", "--data"])
@@ -28,7 +29,7 @@ fn salvage(data: &Path, out: &Path) -> (Option<i32>, BTreeMap<String, Vec<u8>>) 
     (ran.status.code(), files.collect())
 }
 
-/// How many of the client's messages are among the .eml files, octet for octet.
+/// Counts the client's messages that appear byte for byte among the `.eml` files.
 fn count_intact(client: &Client, count: u64, files: &BTreeMap<String, Vec<u8>>) -> usize {
     let bodies: Vec<_> = files.iter().filter(|(n, _)| n.ends_with(".eml")).collect();
     let of = |id: u64| {
@@ -64,7 +65,7 @@ async fn salvage_exports_readable_messages_and_lists_damaged_ones() {
     let mut client = Client::start(&cluster.edges, load(0, COUNT - 10));
     client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     tokio::time::sleep(FLUSH_WAIT).await;
-    // The last ones are in the log alone.
+    // The last messages exist only in the log, not yet in the metadata.
     let mut last = Client::start(&cluster.edges, load(COUNT - 10, 10));
     last.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     cluster.kill("queue-1").unwrap();
@@ -99,7 +100,7 @@ async fn salvage_exports_readable_messages_and_lists_damaged_ones() {
         "{envelopes:?}"
     );
 
-    // Without metadata the log alone speaks.
+    // Salvage must also work from the log alone.
     std::fs::rename(data.join("meta"), data.join("meta.away")).unwrap();
     let (code, files) = salvage(&data, &out.path().join("2"));
     assert_eq!((code, count_intact(&client, COUNT, &files)), (Some(1), 48));

@@ -1,4 +1,4 @@
-//! CHUNKING (RFC 3030): BDAT from Python's client to us, and from us to Postfix.
+//! CHUNKING (RFC 3030): BDAT from Python's client to the relay, and from the relay to Postfix.
 
 use std::process::Command;
 
@@ -8,7 +8,8 @@ use harness::child::run;
 use super::world::{Spec, until};
 use super::{ARRIVAL_TIMEOUT, content, with_world};
 
-/// Sends a file in chunks of 7 octets, which part CR from LF and a dot from its line, and of 64 KiB. The last one is empty.
+/// Sends a file in 7-byte chunks, which split CRLFs and leading dots, then in 64 KiB chunks. The
+/// last chunk is empty.
 const CLIENT: &str = r#"
 import smtplib, sys
 client = smtplib.SMTP(sys.argv[1], local_hostname="client.test")

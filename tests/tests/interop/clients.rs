@@ -1,4 +1,4 @@
-//! The programs and libraries that people send with, called as people call them.
+//! Common SMTP client programs and libraries, invoked as their users would.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use lettre::{SmtpTransport, Transport};
 
 use super::relay::{ADDRESS, Account, NAME, PORTS, Relay};
 
-/// To whom all of them write.
+/// The recipient of every client's message.
 pub const RECIPIENT: &str = "bob@example.com";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,7 @@ pub enum Client {
 pub enum Security {
     StartTls,
     Tls,
-    /// None.
+    /// No TLS.
     Clear,
 }
 
@@ -52,7 +52,7 @@ impl Client {
         Client::Lettre,
     ];
 
-    /// Those that the relay offers, too.
+    /// Returns the SASL mechanisms that both this client and the relay support.
     pub fn mechanisms(self) -> &'static [&'static str] {
         match self {
             Client::Msmtp => &["SCRAM-SHA-256", "PLAIN", "LOGIN"],
@@ -65,13 +65,13 @@ impl Client {
     pub fn supports(self, security: Security) -> bool {
         match self {
             Client::Postroad => security == Security::StartTls,
-            // It gives no password away in clear, except to localhost.
+            // Go refuses to send a password in cleartext, except to localhost.
             Client::Go => security != Security::Clear,
             _ => true,
         }
     }
 
-    /// The folder of `tests/clients` that has it, where it is not a program of its own.
+    /// Returns the client's directory in `tests/clients`, if its library must be fetched.
     fn language(self) -> Option<&'static str> {
         match self {
             Client::Nodemailer => Some("node"),
@@ -81,7 +81,7 @@ impl Client {
         }
     }
 
-    /// Whether it is to be had; `false` where somebody leaves its language out.
+    /// Returns `false` if the client's language is skipped.
     pub fn is_available(self) -> Result<bool> {
         match self.language() {
             Some(language) => Ok(fetch(language)?.is_some()),
@@ -89,7 +89,7 @@ impl Client {
         }
     }
 
-    /// Sends a message; whether it was accepted, and what the client shows.
+    /// Sends a message. Returns whether it was accepted, and the client's output.
     pub fn send(
         self,
         relay: &Relay,
@@ -135,7 +135,7 @@ impl Client {
             Security::Tls => "tls",
             Security::Clear => "clear",
         };
-        // What each program of `tests/clients` is told.
+        // The arguments that every program in `tests/clients` takes.
         let arguments = [
             NAME,
             &port,
@@ -224,7 +224,8 @@ impl Client {
                 let here = self.fetched()?;
                 command = relay.command("java");
                 command
-                    // It runs for a second: what the JVM does for long runs costs more than it saves.
+                    // The JVM runs for only a second, so its optimizations cost more than they
+                    // save.
                     .args(["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp"])
                     .arg(format!("{0}:{0}/libraries/*", here.display()))
                     .arg("Send")
@@ -266,7 +267,7 @@ fn lettre(
         .add_root_certificate(certificate)
         .build()?;
     let login = Credentials::new(account.username.clone(), account.password.clone());
-    // This process does not know the relay's name.
+    // This process cannot resolve the relay's name, so connect by address.
     let transport = SmtpTransport::builder_dangerous(ADDRESS)
         .port(port(security))
         .tls(match security {

@@ -1,5 +1,5 @@
-//! Each form of mail to each of the mail servers that people run: it arrives as it can be read and all signatures hold, or its sender
-//! hears why not. What becomes of it stands in `docs/conversion.md`.
+//! Sends each kind of message to each common mail server. It must arrive readable with all
+//! signatures valid, or bounce with a reason. `docs/conversion.md` lists the outcomes.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,9 +15,9 @@ use super::world::{SIGNED, Spec, World};
 use super::{Dialogue, Report, with_world};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/conversion.md");
-/// With this variable the test writes into the page what it found.
+/// Environment variable that makes the test write its results to the page.
 const WRITE_TABLE_ENV: &str = "POSTROAD_WRITE_TABLE";
-/// All of it has arrived or come back by then, on a machine that does other things as well.
+/// Timeout for all messages to arrive or bounce on a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
 const LINE_BYTES_MAX: usize = 998;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Cell {
     form: Form,
-    /// By us.
+    /// Whether the relay signs the message.
     is_signed: bool,
     server: Server,
 }
@@ -67,7 +67,7 @@ fn measure(servers: &'static [Server]) {
     });
 }
 
-/// Sends each message once to all servers, and waits for what becomes of it.
+/// Sends each message to all servers and returns the outcomes.
 fn all(world: &World, servers: &[Server]) -> Result<BTreeMap<Cell, String>> {
     let dir = tempfile::tempdir()?;
     let smime = Smime::new(dir.path())?;
@@ -111,7 +111,7 @@ fn all(world: &World, servers: &[Server]) -> Result<BTreeMap<Cell, String>> {
     Ok(found)
 }
 
-/// To all servers at once, so that the form for one of them is not that of another.
+/// Sends one message to all servers, to check that converting it for one does not affect another.
 fn send(world: &World, form: Form, is_signed: bool, content: &str) -> Result<()> {
     let domain = author(is_signed);
     let mut client = Dialogue::open(world.edge())?;
@@ -149,7 +149,7 @@ pub fn users() -> Vec<String> {
 
 enum Arrival {
     Message(Vec<u8>),
-    /// With this status.
+    /// A bounce with this status.
     Report(String),
 }
 
@@ -172,7 +172,8 @@ fn await_one(world: &World, next_hop: &NextHop, cell: Cell, until: Instant) -> R
     }
 }
 
-/// What was changed in a message, which has to read as it was written, with all signatures.
+/// Checks that a message renders as sent and that its signatures verify. Returns whether it was
+/// `unchanged` or `converted`.
 fn check_delivered(
     cell: Cell,
     sent: &str,
@@ -216,7 +217,7 @@ fn check_delivered(
     Ok("converted".to_owned())
 }
 
-/// What a reader shows of a message.
+/// Returns the content that a mail reader would show.
 fn read(message: &[u8]) -> Result<Vec<String>> {
     let mut found = Vec::new();
     let message = MessageParser::default().parse(message);
@@ -224,7 +225,7 @@ fn read(message: &[u8]) -> Result<Vec<String>> {
     Ok(found)
 }
 
-/// The author, the subject, the texts, names of files and what is in them.
+/// Appends a message's author, subject, texts, and attachment names and contents.
 fn add(message: &Message<'_>, found: &mut Vec<String>) {
     let author = message.from().and_then(|from| from.first());
     let author = author.and_then(|author| author.name());
@@ -245,7 +246,7 @@ fn add(message: &Message<'_>, found: &mut Vec<String>) {
     }
 }
 
-/// The page with these outcomes in its tables; the columns of other servers stay.
+/// Returns the page with these outcomes in its tables. Other servers' columns are kept.
 fn fill(page: &str, found: &BTreeMap<Cell, String>) -> Result<String> {
     let (mut filled, mut columns, mut missing) = (String::new(), None, found.len());
     for line in page.lines() {

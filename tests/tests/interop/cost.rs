@@ -1,5 +1,6 @@
-//! What verification, filters, BDAT and MTA-STS cost `postroad up`, and what extreme messages do. Figures are printed, not asserted.
-//! They mean something with `SIZE=full`, a release build in `POSTROAD_BIN`, and one test at a time.
+//! Measures the cost of verification, milters, BDAT, MTA-STS and extreme messages in `postroad up`.
+//! Figures are printed, not asserted. They are meaningful only with `SIZE=full`, a release build in
+//! `POSTROAD_BIN`, and one test at a time.
 
 use std::fs;
 use std::ops::Range;
@@ -15,12 +16,12 @@ use super::rspamd::Rspamd;
 use super::site::{DIRECT, Envelope, Relay, Site, shop_message};
 use super::world::{domain, until};
 
-/// Clients at once, so that messages share a sync of the log as they do on a busy relay.
+/// Concurrent clients, so that messages share log syncs as on a busy relay.
 const CLIENTS: usize = 10;
-/// The allocator keeps what the start has freed for a second or so, and that would hide any growth.
+/// Wait for the allocator to release memory freed during startup, which would hide any growth.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// 10 KiB with its header.
+/// Returns a 10 KiB message, including the header.
 fn ordinary(fields: &str) -> String {
     let line = "The quick brown fox jumps over the lazy dog, and then it rests a while.\r\n";
     shop_message(fields, &line.repeat(138))
@@ -31,20 +32,21 @@ fn median(mut figures: Vec<f64>) -> f64 {
     figures[figures.len() / 2]
 }
 
-/// One way to handle mail, with a relay of its own.
+/// One benchmark configuration, with its own relay.
 struct BenchmarkCase<'m> {
     name: &'static str,
-    /// The row that it differs from in one thing.
+    /// Index of the baseline row, which differs in one setting.
     beside: usize,
     relay: Relay,
     envelope: Envelope,
     message: &'m str,
-    /// What Authentication-Results must say, so that the figure is one of the work that the name promises.
+    /// Results that `Authentication-Results` must contain, to prove that the measured work was
+    /// done.
     results: &'static [&'static str],
 }
 
 impl BenchmarkCase<'_> {
-    /// Microseconds of CPU for each message, from the connection to the delivery.
+    /// Sends one round and returns the CPU microseconds per message, from connection to delivery.
     fn measure_round(&self, site: &Site, ids: Range<u64>) -> Result<f64> {
         let spent = || cpu(&[self.relay.process.pid()]).as_secs_f64();
         let before = spent();
@@ -155,7 +157,7 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
         let figure = step.measure_round(&site, sent - messages..sent);
         figure.with_context(|| format!("{}:\n{}", step.name, step.relay.log()))
     };
-    // Not counted: it fills caches and opens connections.
+    // Uncounted warm-up round, which fills caches and opens connections.
     let warm = messages / 4;
     for (row, step) in (0..).zip(&steps) {
         turn(step, warm)?;
@@ -169,7 +171,7 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
     }
     let mut figures = vec![Vec::new(); steps.len()];
     for round in 0..turns {
-        // Each round begins with another, so that none always has the same place.
+        // Rotate the order in each round to avoid position bias.
         for row in (0..steps.len()).map(|row| (row + round) % steps.len()) {
             figures[row].push(turn(&steps[row], messages)?);
         }
@@ -191,7 +193,7 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
     Ok(())
 }
 
-/// Multiparts within each other, with a line of text in the innermost.
+/// Returns a message of nested multiparts with one line of text in the innermost.
 fn nested(depth: usize) -> String {
     let kind = |n| format!("Content-Type: multipart/mixed; boundary=\"{n}b\"\r\n");
     let open: String = (1..depth)
@@ -204,7 +206,7 @@ fn nested(depth: usize) -> String {
     )
 }
 
-/// The most memory that a relay had at once, KiB.
+/// Returns a relay's peak resident memory in KiB.
 fn peak(relay: &Relay) -> Result<f64> {
     let status = fs::read_to_string(format!("/proc/{}/status", relay.process.pid()))?;
     let mut words = status
@@ -254,11 +256,11 @@ fn time_and_memory_of_extreme_messages_beside_an_ordinary_one() -> Result<()> {
                     ensure!(field.contains("dkim=pass"), "{name}: {field}");
                     Ok(took.as_secs_f64() * 1e3)
                 };
-                // What the first messages of a process cost is not counted.
+                // Warm up, so that one-time costs are not counted.
                 pass(&messages[0].1)?;
                 thread::sleep(SETTLE);
                 pass(&messages[0].1)?;
-                // Linux sets the peak back to what the process has now.
+                // Reset the peak to the current resident size.
                 fs::write(format!("/proc/{}/clear_refs", relay.process.pid()), "5")?;
                 let before = peak(&relay)?;
                 times.push(pass(message)?);

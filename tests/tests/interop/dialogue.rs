@@ -1,4 +1,4 @@
-//! An SMTP client that says exactly what it is told.
+//! A minimal SMTP client that sends commands verbatim.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-/// No server of these tests thinks for longer.
+/// Read timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A connection, after its greeting.
@@ -28,7 +28,7 @@ impl Dialogue {
         Ok(dialogue)
     }
 
-    /// Sends a command and gives the whole reply.
+    /// Sends a command and returns the complete reply.
     pub fn command(&mut self, command: &str) -> Result<String> {
         self.stream
             .get_mut()
@@ -60,7 +60,7 @@ impl Dialogue {
         self.expect(".", 250)
     }
 
-    /// Sends DATA and the content as it is, but for its last line end.
+    /// Sends DATA and the content verbatim, except for its last line ending.
     pub fn raw_content(&mut self, content: &[u8]) -> Result<()> {
         self.data(content.strip_suffix(b"\n").unwrap_or(content))?;
         self.expect("\r\n.", 250)

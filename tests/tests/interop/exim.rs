@@ -1,4 +1,5 @@
-//! Exim from Debian's packages, which are taken apart and not installed: they exclude Postfix.
+//! Runs Exim from Debian packages, which are unpacked rather than installed because they conflict
+//! with Postfix.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -11,13 +12,14 @@ use harness::program;
 
 use super::next_hops::NOBODY;
 
-/// With the library that hardly any machine has.
+/// Exim, and a library that it needs and that is rarely installed.
 const PACKAGES: [&str; 2] = ["exim4-daemon-light", "libidn12"];
-/// The user that the program looks up before anything else, in a file that only it sees.
+/// A private `/etc/passwd` with the user that Exim looks up at startup.
 const USERS: &str = "root:x:0:0::/root:/bin/sh\nDebian-exim:x:65534:65534::/:/bin/false\n";
 const GROUPS: &str = "root:x:0:\nDebian-exim:x:65534:\n";
 
-/// Starts one with mailboxes for these users. Lines above 998 octets are refused as in Debian's own configuration.
+/// Starts Exim with mailboxes for `users`. Lines over 998 bytes are rejected, as in Debian's
+/// default config.
 pub fn start(dir: &Path, address: &str, eight_bit: bool, users: &[String]) -> Result<Process> {
     let programs = unpack(dir)?;
     for name in ["spool", "log", "mail"] {
@@ -44,7 +46,7 @@ pub fn start(dir: &Path, address: &str, eight_bit: bool, users: &[String]) -> Re
     program::start(dir, "exim", &mut command)
 }
 
-/// The packages' files, in a directory.
+/// Downloads and unpacks the packages, and returns their directory.
 fn unpack(dir: &Path) -> Result<PathBuf> {
     let programs = dir.join("programs");
     fs::create_dir_all(&programs)?;
@@ -59,7 +61,7 @@ fn unpack(dir: &Path) -> Result<PathBuf> {
             run(Command::new("dpkg-deb").arg("-x").arg(path).arg(&programs))?;
         }
     }
-    // Without the bit that makes the system ignore where libraries are.
+    // Clear the setuid bit, which makes the loader ignore `LD_LIBRARY_PATH`.
     let program = programs.join("usr/sbin/exim4");
     fs::set_permissions(program, fs::Permissions::from_mode(0o755))?;
     Ok(programs)

@@ -1,13 +1,13 @@
-//! Mail as programs and people write it, with a thought for no server.
+//! Test messages as programs and people write them, without regard for server limits.
 
 use anyhow::Result;
 
 use super::signatures::{Key, Smime};
 
-/// Octets of the largest one.
+/// Size of the largest message in bytes.
 const LARGE_BYTES: usize = 40 << 20;
 
-/// What is special in a message.
+/// The distinguishing feature of a test message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Form {
     Plain,
@@ -25,7 +25,7 @@ pub enum Form {
     Large,
 }
 
-/// Who signs besides us.
+/// Third-party signers.
 pub struct ThirdPartySigners<'d> {
     pub dkim: &'d Key,
     pub smime: &'d Smime<'d>,
@@ -48,7 +48,7 @@ impl Form {
         Form::Large,
     ];
 
-    /// For people.
+    /// Returns the row title used in the docs.
     pub fn title(self) -> &'static str {
         match self {
             Form::Plain => "plain text",
@@ -67,13 +67,13 @@ impl Form {
         }
     }
 
-    /// Somebody signed it, and each octet counts.
+    /// Returns whether a third party signed the message, so that no byte may change.
     pub fn is_third_party_signed(self) -> bool {
         use Form::{Dkim, DkimEightBit, OpenPgp, Smime};
         matches!(self, Dkim | DkimEightBit | Smime | OpenPgp)
     }
 
-    /// The message of an author in this domain, with LF at the ends of lines.
+    /// Returns the message, from an author in `domain`, with LF line endings.
     pub fn content(self, domain: &str, others: &ThirdPartySigners<'_>) -> Result<String> {
         let long = "<td>one</td> ".repeat(5000 / 13 + 1);
         let head = |from: &str, subject: &str| {

@@ -1,11 +1,12 @@
-//! Applications that log in: each client by each mechanism that it knows, under TLS and without, and what it shows when it is refused.
+//! SMTP AUTH with real clients: each supported mechanism, with and without TLS, and each client's
+//! output on rejection.
 
 use anyhow::{Context, Result, ensure};
 
 use super::clients::{Client, RECIPIENT, Security};
 use super::relay::{Account, Relay, with_relay};
 
-/// Mail to example.com waits, for nobody is there: what counts is that it was accepted.
+/// The target of example.com does not listen, so accepted mail stays queued.
 const RESOURCES: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -43,11 +44,11 @@ impl Relay {
         Ok(())
     }
 
-    /// The client shows this reply, and the log no password.
+    /// Checks that the client shows `reply` and that the password is not logged.
     fn must_refuse(&self, client: Client, account: &Account, reply: &str) -> Result<()> {
         let mechanism = client.mechanisms()[0];
         let (accepted, output) = client.send(self, Security::StartTls, mechanism, account)?;
-        // Some write something between the two codes.
+        // Some clients print text between the two codes.
         let shown = reply.split(' ').all(|code| output.contains(code));
         ensure!(
             !accepted && shown,
@@ -97,7 +98,7 @@ fn a_login_that_is_refused_says_why_at_the_client() {
     with_relay(RESOURCES, |relay| {
         let (web, former) = (&relay.add("web", DOMAIN)?, &relay.add("former", DOMAIN)?);
         relay.account(&["suspend", "former"])?;
-        // An account for each client: a further failure under the same name is answered later.
+        // Use one account per client, because repeated failures for a name are delayed.
         let own = (0..Client::ALL.len()).map(|n| relay.add(&format!("app-{n}"), DOMAIN));
         let own = own.collect::<Result<Vec<_>>>()?;
         relay.start()?;
@@ -122,7 +123,7 @@ fn a_login_that_is_refused_says_why_at_the_client() {
             };
             relay.must_refuse(client, &wrong, "535 5.7.8")?;
         }
-        // Others go on.
+        // Other accounts are unaffected.
         relay.must_accept(Client::Smtplib, Security::StartTls, "PLAIN", web)
     });
 }
@@ -138,7 +139,7 @@ fn a_password_is_changed_without_a_refused_message() {
             new.password = response["password"].as_str().context("a new one")?.into();
             Ok(())
         })?;
-        // One that sends the password, and one that proves it.
+        // One mechanism sends the password, and the other only proves knowledge of it.
         let ways = [(Client::Smtplib, "PLAIN"), (Client::Msmtp, "SCRAM-SHA-256")];
         for account in [&old, &new] {
             for (client, mechanism) in ways {

@@ -1,4 +1,4 @@
-//! The mail servers that others run, each with mailboxes for a domain of its own.
+//! Third-party mail servers used as next hops, each with mailboxes for its own domain.
 
 use std::fs;
 use std::os::unix::fs::chown;
@@ -17,27 +17,28 @@ pub const NOBODY: u32 = 65534;
 /// Fields that aiosmtpd adds to a message in a mailbox.
 const ADDED: [&[u8]; 3] = [b"X-Peer:", b"X-MailFrom:", b"X-RcptTo:"];
 
-/// A program, and what it offers.
+/// A mail server and its SMTP extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Server {
-    /// As it comes: 8BITMIME and SMTPUTF8.
+    /// Postfix with its defaults: 8BITMIME and SMTPUTF8.
     Postfix,
-    /// Without SMTPUTF8, and it refuses octets above 127 in header fields.
+    /// Postfix without SMTPUTF8. Rejects 8-bit bytes in header fields.
     PostfixAscii,
-    /// With neither, and it refuses mail that needs them or says something wrong of its encoding.
+    /// Postfix without 8BITMIME or SMTPUTF8. Rejects mail that needs them or misdeclares its
+    /// encoding.
     PostfixSevenBit,
-    /// As it comes: without SMTPUTF8, 998 octets a line. It takes 32 MiB.
+    /// aiosmtpd with its defaults: no SMTPUTF8 and 998 bytes per line. Accepts 32 MiB.
     Aiosmtpd,
-    /// The same with SMTPUTF8.
+    /// aiosmtpd with SMTPUTF8.
     AiosmtpdUtf8,
-    /// As Debian sets it up: with both, 998 octets a line.
+    /// Exim as Debian configures it: 8BITMIME, SMTPUTF8 and 998 bytes per line.
     Exim,
-    /// With neither.
+    /// Exim without 8BITMIME or SMTPUTF8.
     EximSevenBit,
 }
 
 impl Server {
-    /// For people.
+    /// Returns the display name.
     pub fn title(self) -> &'static str {
         match self {
             Server::Postfix => "Postfix",
@@ -50,23 +51,23 @@ impl Server {
         }
     }
 
-    /// It offers 8BITMIME.
+    /// Returns whether the server offers 8BITMIME.
     pub fn supports_8bitmime(self) -> bool {
         !matches!(self, Server::PostfixSevenBit | Server::EximSevenBit)
     }
 
-    /// Whose mail it takes.
+    /// Returns the domain that the server hosts.
     pub fn domain(self) -> String {
         format!("{self:?}.test").to_ascii_lowercase()
     }
 }
 
-/// One that runs.
+/// A running next hop server.
 pub struct NextHop {
     pub server: Server,
     pub address: String,
     mail: PathBuf,
-    /// Kept for its end.
+    /// Stops the server on drop.
     _running: Running,
 }
 
@@ -77,7 +78,7 @@ enum Running {
 }
 
 impl NextHop {
-    /// Starts it with these users, in a directory that is there.
+    /// Starts the server with mailboxes for `users`, in an existing directory.
     pub fn start(server: Server, dir: &Path, address: String, users: &[String]) -> Result<NextHop> {
         let mail = dir.join("mail");
         fs::create_dir_all(&mail)?;
@@ -121,10 +122,10 @@ impl NextHop {
         })
     }
 
-    /// The message that came for a user, whole, with LF at the ends of lines.
+    /// Returns the message delivered to `user`, with LF line endings.
     ///
     /// # Errors
-    /// There are two.
+    /// Fails if there is more than one.
     pub fn message(&self, user: &str) -> Result<Option<Vec<u8>>> {
         let shared = self.mail.join("all/new");
         let own = self.mail.join(user).join("new");
@@ -148,7 +149,7 @@ impl NextHop {
         Ok(found.pop())
     }
 
-    /// What the program wrote, for a failure.
+    /// Returns the server's logs, for failure messages.
     pub fn log(&self) -> String {
         let dir = self.mail.parent().unwrap_or(&self.mail);
         let logs = ["log/maillog", "aiosmtpd.log", "log/mainlog", "exim.log"];
@@ -182,7 +183,7 @@ pub fn mailboxes(dir: &Path, listen: &str, domains: &str, users: &str) -> Result
         .set("smtpd_relay_restrictions", "reject_unauth_destination"))
 }
 
-/// What a Postfix that lacks something is strict about.
+/// Returns the settings that disable an extension and enforce its absence.
 fn postfix_restrictions(server: Server) -> &'static [(&'static str, &'static str)] {
     match server {
         Server::PostfixAscii => &[

@@ -1,7 +1,9 @@
-//! DANE (RFC 7672) and MTA-STS (RFC 8461) towards Postfix and Exim, with a zone that knot signs and unbound validates.
+//! DANE (RFC 7672) and MTA-STS (RFC 8461) towards Postfix and Exim, with a zone that Knot signs and
+//! unbound validates.
 //!
-//! In each situation we send a message to each receiver, and so does a Postfix that obeys DANE and asks
-//! `postfix-mta-sts-resolver`. Whether a message came, and whether under TLS, is read from the receiver's mailbox.
+//! In each situation, both Postroad and a reference Postfix with DANE and
+//! `postfix-mta-sts-resolver` send a message to each receiver. The receiver's mailbox shows whether
+//! it arrived and whether TLS was used.
 
 #[path = "outbound_tls/internet.rs"]
 mod internet;
@@ -58,7 +60,8 @@ impl Case {
     }
 }
 
-/// What `posttls-finger` must find. It sends nothing, so it does not tell whether mail would go unverified.
+/// Returns the expected result of `posttls-finger`. It sends no mail, so it cannot show whether
+/// mail would go unverified.
 fn finger_expected(situation: &Situation) -> &'static str {
     match situation.verdict {
         Verdict::Verified => "verified",
@@ -94,7 +97,7 @@ fn compare(situations: &[Situation], with_finger: bool) -> Result<()> {
         if with_finger {
             finger = senders.finger(&internet, case)?;
         }
-        // Mail that waits for another reason, such as a receiver that is down, proves nothing.
+        // A deferral counts only if TLS policy caused it, not a receiver that is down.
         let by_policy = ["4.7.4", "4.7.5"].map(|code| attempt.reply.contains(code));
         if ours != situation.verdict
             || theirs != situation.postfix.unwrap_or(situation.verdict)

@@ -1,5 +1,5 @@
-//! `postroad up` as applications find it: under a name, at the ports for submission, with accounts of `postroad account`. It has a
-//! network of its own, so that every name and port can be what the manual says.
+//! Runs `postroad up` as applications see it: with a host name, submission ports and accounts from
+//! `postroad account`. It has its own network namespace, so names and ports can match the manual.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -17,12 +17,12 @@ use super::world::until;
 use super::{ARRIVAL_TIMEOUT, Dialogue};
 
 pub const NAME: &str = "relay.example";
-/// In the network whose devices may log in without TLS; so are its clients, which run beside it.
+/// The relay's address, which its clients share. It is in the network that may log in without TLS.
 pub const ADDRESS: &str = "192.168.7.1";
-/// STARTTLS; TLS from the start; for devices that know neither.
+/// The ports for STARTTLS, implicit TLS, and devices without TLS.
 pub const PORTS: [u16; 3] = [587, 465, 2525];
 
-/// An account as an application has it.
+/// The credentials and sender address of an application.
 #[derive(Clone, Debug)]
 pub struct Account {
     pub username: String,
@@ -38,7 +38,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// What is declared, and no process yet.
+    /// Sets up the network and resource files without starting the relay.
     pub fn new(resources: &str) -> Result<Relay> {
         let network = Namespace::new()?;
         let address = format!("{ADDRESS}/24");
@@ -84,7 +84,7 @@ impl Relay {
         Ok(())
     }
 
-    /// A command in its network, where its name is known.
+    /// Returns a command that runs in the relay's network and can resolve its name.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = self.network.command("unshare");
         let script = "mount --bind \"$0\" /etc/hosts && exec \"$@\"";
@@ -95,17 +95,17 @@ impl Relay {
         command
     }
 
-    /// A part of this process, in the same network.
+    /// Runs a closure in the relay's network.
     pub fn enter<T: Send>(&self, run: impl FnOnce() -> T + Send) -> Result<T> {
         self.network.enter(run)
     }
 
-    /// For whatever belongs to the test.
+    /// Returns the test's temporary directory.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// What it is told.
+    /// Returns the directory of resource files.
     pub fn files(&self) -> PathBuf {
         self.dir().join("files")
     }
@@ -114,7 +114,7 @@ impl Relay {
         self.dir().join("data")
     }
 
-    /// The one that it made for itself.
+    /// Returns the path of the relay's self-generated certificate.
     pub fn certificate(&self) -> PathBuf {
         self.data().join("tls/tls.crt")
     }
@@ -123,16 +123,17 @@ impl Relay {
         fs::read_to_string(self.dir().join("up.log")).unwrap_or_default()
     }
 
-    /// `postroad account` with these arguments; its answer.
+    /// Runs `postroad account` and returns its JSON output.
     pub fn account(&self, arguments: &[&str]) -> Result<Value> {
         let mut command = Command::new(program()?);
         command.arg("account").args(arguments).arg("-f");
         let output = run(command.arg(self.files()))?;
-        // Some only say that it is done.
+        // Some subcommands print only a confirmation, not JSON.
         Ok(serde_json::from_str(&output).unwrap_or_default())
     }
 
-    /// A new account that sends as this address or domain, with the settings that were printed.
+    /// Creates an account that may send as `sender`, an address or domain, and returns its
+    /// credentials.
     pub fn add(&self, name: &str, sender: &str) -> Result<Account> {
         let response = self.account(&["add", name, "--sender", sender, "-o", "json"])?;
         let text = |field: &str| {
@@ -152,7 +153,7 @@ impl Relay {
         })
     }
 
-    /// One change of a file, which is in use as soon as the log says so once more.
+    /// Runs `change` and waits until the relay logs that it has reloaded its resources.
     pub fn apply_change(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
         let count = || self.log().matches("resources read again").count();
         let before = count();
@@ -165,7 +166,7 @@ impl Relay {
         Ok(())
     }
 
-    /// How many messages to this recipient wait.
+    /// Returns the number of queued messages for `recipient`.
     pub fn queued_count(&self, recipient: &str) -> Result<usize> {
         let mut command = self.command(program()?);
         command
@@ -175,7 +176,7 @@ impl Relay {
     }
 }
 
-/// Runs a test where it can be run.
+/// Runs a test with a new relay, unless interop tests are skipped.
 pub fn with_relay(resources: &str, test: impl FnOnce(&mut Relay) -> Result<()>) {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
         eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");

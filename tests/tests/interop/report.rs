@@ -1,27 +1,27 @@
-//! Reads a delivery report as RFC 3464 describes it, from a file of a Maildir.
+//! Parses a DSN (RFC 3464) from a Maildir file.
 
 use anyhow::{Context, Result, ensure};
 
 /// A field's name and value.
 type Field = (String, String);
 
-/// A report: three parts, of which the second is that of RFC 3464.
+/// A parsed DSN: three parts, the second being the RFC 3464 delivery status.
 pub struct Report {
-    /// Of the message that carries it.
+    /// The return path of the DSN itself.
     pub return_path: String,
     /// Names and values of the delivery-status part, unfolded, in order.
     fields: Vec<Field>,
-    /// How many recipients it tells of.
+    /// Number of recipients reported.
     pub recipients: usize,
-    /// The third part.
+    /// The third part: the original message or its header.
     pub original: String,
 }
 
 impl Report {
-    /// Reads it.
+    /// Parses a DSN.
     ///
     /// # Errors
-    /// What of it is against the RFCs.
+    /// Describes the first RFC violation.
     pub fn parse(message: &[u8]) -> Result<Report> {
         let text = String::from_utf8(message.to_vec()).context("a report is text")?;
         let (header, body) = text.split_once("\n\n").context("no header")?;
@@ -71,10 +71,10 @@ impl Report {
         })
     }
 
-    /// The status of a recipient who did not get it, and why; `None`: it does not tell of them.
+    /// Returns the status of a failed recipient, or `None` if the DSN does not list it.
     ///
     /// # Errors
-    /// It gives no reason.
+    /// Fails if the action is not `failure_status` or there is no diagnostic.
     pub fn failure_status(&self, recipient: &str) -> Result<Option<String>> {
         let is_first = |field: &Field| field.0 == "Final-Recipient";
         let is_theirs = |field: &Field| is_first(field) && field.1.ends_with(recipient);
@@ -93,7 +93,7 @@ impl Report {
         Ok(find(group, "Status"))
     }
 
-    /// A field of the delivery-status part must begin so; a space after a semicolon does not matter.
+    /// Checks that a delivery-status field starts with `value`, ignoring a space after a semicolon.
     pub fn expect_field(&self, name: &str, value: &str) -> Result<()> {
         let plain = |text: &str| text.replace("; ", ";").to_ascii_lowercase();
         let actual = find(&self.fields, name);

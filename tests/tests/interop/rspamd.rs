@@ -1,4 +1,5 @@
-//! A real rspamd as the milter of `postroad up`: it adds its header, is killed under load, and returns.
+//! Tests a real rspamd as the milter of `postroad up`. It adds its header field, is killed under
+//! load, and restarts.
 
 use std::fs;
 use std::os::unix::net::UnixStream;
@@ -22,17 +23,18 @@ use super::world::until;
 
 /// What rspamd adds to a message whose score reaches `add_header`.
 const MARK: &[u8] = b"X-Spam: Yes\r\n";
-/// Attempts before, during and after the outage, each: several for each of the ten connections.
+/// Attempts in each phase (before, during and after the outage): several for each of the ten
+/// connections.
 const ATTEMPTS: usize = 100;
 
-/// An rspamd without modules, so that it asks nothing of the network, and with one rule that marks every message.
+/// An rspamd without modules, so it needs no network, and with one rule that marks every message.
 pub struct Rspamd {
     process: Option<Process>,
     dir: TempDir,
 }
 
 impl Rspamd {
-    /// Starts it and waits until it listens.
+    /// Starts rspamd and waits until it listens.
     pub fn start() -> Result<Rspamd> {
         let dir = tempfile::tempdir()?;
         let (at, names) = (dir.path().display(), harness::name_server::empty());
@@ -58,7 +60,7 @@ impl Rspamd {
         Ok(rspamd)
     }
 
-    /// The field of an EdgePool that names it.
+    /// Returns the EdgePool `milters` field for this rspamd.
     pub fn milter_config(&self, on_failure: &str) -> String {
         let at = self.dir.path().display();
         format!(
@@ -86,10 +88,10 @@ impl Rspamd {
         Ok(())
     }
 
-    /// `kill -9` of it and its workers.
+    /// Sends SIGKILL to rspamd and its workers.
     fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
-            // It may have ended by itself.
+            // The process may have exited already.
             let _ = kill_process_group(Pid::from_child(process.child()), Signal::KILL);
         }
     }
@@ -101,7 +103,8 @@ impl Drop for Rspamd {
     }
 }
 
-/// Whether a copy has rspamd's field. An error if it differs from what was sent in anything else.
+/// Returns whether a delivered message has rspamd's header field. Fails if anything else was
+/// changed.
 fn is_marked(copy: &ReceivedMessage, sent: &[u8]) -> Result<bool> {
     let rest = &copy.prefix[copy.trace.end..];
     let mark = rest.windows(MARK.len()).position(|window| window == MARK);
@@ -116,7 +119,7 @@ fn is_marked(copy: &ReceivedMessage, sent: &[u8]) -> Result<bool> {
     Ok(mark.is_some())
 }
 
-/// What came of the messages of one outage.
+/// Message outcomes of one outage test.
 #[derive(Debug, Default)]
 struct Counts {
     marked: usize,
@@ -125,7 +128,8 @@ struct Counts {
     released: usize,
 }
 
-/// Holds for every `onFailure`: what got 250 arrives once and whole, and has the mark if rspamd ran at the time.
+/// Runs an outage. For every `onFailure`, accepted mail must arrive once and intact, and be marked
+/// if rspamd was running.
 fn outage(on_failure: &str) -> Result<Counts> {
     let site = Site::start(&[])?;
     let mut rspamd = Rspamd::start()?;
@@ -158,7 +162,7 @@ fn outage(on_failure: &str) -> Result<Counts> {
     site.runtime.block_on(client.stop());
 
     let mut counts = Counts::default();
-    // The ids that got 250, each with whether rspamd ran all the while.
+    // The IDs that got 250, each with whether rspamd ran throughout the attempt.
     let mut accepted = Vec::new();
     for (id, attempts) in client.ledger.attempts() {
         for attempt in attempts {

@@ -1,5 +1,5 @@
-//! The settings that the manual shows for applications, taken out of its page and used as they stand: by the application itself, or by
-//! the library that it sends with (`tests/clients/manual`).
+//! Extracts the application settings from the manual and uses them verbatim, with the application
+//! itself or its mail library (`tests/clients/manual`).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -15,7 +15,8 @@ use super::clients::{Client, RECIPIENT, Security};
 use super::relay::{Account, Relay, with_relay};
 
 const PAGE: &str = "docs/send-from-your-application.md";
-/// What the page's accounts send as; mail to example.com waits, for nobody is there.
+/// The sender domain of the manual's accounts. The target of example.com does not listen, so mail
+/// stays queued.
 const RESOURCES: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -27,21 +28,21 @@ kind: RelayDomain
 metadata: {name: example-com}
 spec: {domain: example.com, inbound: {targets: [{host: 127.0.0.1, port: 9}]}}
 ";
-/// Stands in the files of `tests/clients/manual` where the page's settings belong.
+/// Placeholder for the manual's settings in the files of `tests/clients/manual`.
 const SETTINGS_PLACEHOLDER: &str = "@SETTINGS@";
-/// Stands on the page where a person writes the password.
+/// Placeholder for the password in the manual.
 const PASSWORD_PLACEHOLDER: &str = "...";
 
 const DEVICES: &str = "Printers, scanners and other old devices";
 
-/// An application of the page.
+/// An application covered by the manual page.
 struct Application {
     heading: &'static str,
-    /// Which of the examples below that heading, from 0.
+    /// Index of the example under the heading, from 0.
     example: usize,
-    /// In `tests/clients/manual`.
+    /// The application's directory in `tests/clients/manual`.
     folder: &'static str,
-    /// Whose libraries it needs, in `tests/clients`.
+    /// The language in `tests/clients` whose libraries it needs.
     language: Option<&'static str>,
 }
 
@@ -72,7 +73,7 @@ fn example(heading: &str, number: usize) -> Result<String> {
         .split_once(&format!("# {heading}\n"))
         .with_context(missing)?;
     let section = section.split("\n#").next().unwrap_or_default();
-    // Text, example, text, example, text.
+    // Splitting at code fences alternates between prose and examples.
     let text = section.split("```").nth(2 * number + 1);
     let (_, text) = text
         .and_then(|text| text.split_once('\n'))
@@ -85,7 +86,7 @@ impl Application {
         example(self.heading, self.example)
     }
 
-    /// The account that its settings name.
+    /// Returns the account name used in the settings.
     fn account(&self) -> Result<String> {
         let settings = self.settings()?;
         let before = settings.split_once("@default").map(|(before, _)| before);
@@ -136,7 +137,7 @@ impl Application {
     }
 }
 
-/// Each sends a message with its settings; afterwards a device without TLS.
+/// Checks that each application can send with its settings, and then a device without TLS.
 fn all_send(applications: &[Application]) {
     with_relay(RESOURCES, |relay| {
         fs::write(relay.files().join("edge.yaml"), example(DEVICES, 0)?)?;

@@ -1,4 +1,4 @@
-//! Signatures: DKIM keys of domains that have no DNS here, and each signature as a receiver checks it.
+//! DKIM keys for domains without DNS, and DKIM and S/MIME verification as a receiver would do it.
 
 use std::path::Path;
 use std::process::Command;
@@ -27,7 +27,7 @@ pub struct Key {
 }
 
 impl Key {
-    /// Makes one.
+    /// Generates an Ed25519 key for `domain`.
     pub fn new(domain: &'static str) -> Result<Key> {
         let private = Ed25519Key::generate_pkcs8()?;
         let public = Ed25519Key::from_pkcs8_maybe_unchecked_der(&private)?.public_key();
@@ -41,7 +41,7 @@ impl Key {
         })
     }
 
-    /// A message, whose lines end with LF, signed by a program that is none of ours.
+    /// Signs a message with LF line endings, using an independent DKIM implementation.
     pub fn sign(&self, message: &str) -> Result<String> {
         let key = Ed25519Key::from_pkcs8_maybe_unchecked_der(&self.private)?;
         let signer = DkimSigner::from_key(key)
@@ -53,15 +53,16 @@ impl Key {
     }
 }
 
-/// The domains whose DKIM signatures a message has, in order; its lines end with LF.
+/// Verifies the DKIM signatures of a message with LF line endings, and returns their domains in
+/// order.
 ///
 /// # Errors
-/// Not all of them hold.
+/// Fails if any signature is invalid.
 pub fn signers(message: &[u8], keys: [&Key; 2]) -> Result<Vec<&'static str>> {
     let message = with_crlf(message);
     let mut signers = Vec::new();
     let mut at = 0;
-    // Each signature covers fields behind it, so whatever stands before it can be left out.
+    // A signature covers only the fields after it, so earlier ones can be dropped.
     while let Some(length) = message[at..].iter().position(|byte| *byte == b'\n') {
         let line = &message[at..at + length];
         if line == b"\r" {
@@ -75,7 +76,7 @@ pub fn signers(message: &[u8], keys: [&Key; 2]) -> Result<Vec<&'static str>> {
     Ok(signers)
 }
 
-/// The domain of the first signature.
+/// Verifies the first signature and returns its domain.
 fn signer(message: &[u8], keys: [&Key; 2]) -> Result<&'static str> {
     let message = AuthenticatedMessage::parse(message).context("it cannot be parsed")?;
     let signature = &message.dkim_headers.first().context("a bad field")?.header;
@@ -92,7 +93,7 @@ fn signer(message: &[u8], keys: [&Key; 2]) -> Result<&'static str> {
         "the body is not what {} signed",
         key.domain
     );
-    // It waits for nothing.
+    // The future is ready immediately.
     let fields = message.get_canonicalized_header().now_or_never();
     let fields = fields.context("no header")??;
     let verdict = key
@@ -121,7 +122,7 @@ fn with_crlf(message: &[u8]) -> Vec<u8> {
 pub struct Smime<'d>(&'d Path);
 
 impl<'d> Smime<'d> {
-    /// Makes one, signed by itself.
+    /// Creates a self-signed certificate.
     pub fn new(dir: &'d Path) -> Result<Smime<'d>> {
         run(Command::new("openssl")
             .args([
@@ -134,18 +135,18 @@ impl<'d> Smime<'d> {
         Ok(Smime(dir))
     }
 
-    /// A MIME part, signed: the multipart behind the fields that the message's header needs for it.
+    /// Signs a MIME part. Returns the MIME header fields followed by the multipart body.
     pub fn sign(&self, part: &str) -> Result<String> {
         std::fs::write(self.0.join("part"), part)?;
         run(Command::new("openssl")
             .args(["smime", "-sign", "-in", "part"])
             .args(["-signer", "certificate.pem", "-inkey", "key.pem"])
             .current_dir(self.0))
-        // It writes lines of both kinds.
+        // OpenSSL mixes LF and CRLF.
         .map(|signed| signed.replace('\r', ""))
     }
 
-    /// Checks a message as its reader's program does.
+    /// Verifies a message as a mail client would.
     pub fn verify(&self, message: &[u8]) -> Result<()> {
         std::fs::write(self.0.join("message"), message)?;
         run(Command::new("openssl")

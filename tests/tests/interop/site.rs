@@ -1,4 +1,5 @@
-//! `postroad up` between a client and a sink, with knot as its name server and dkimpy as the signer of its mail.
+//! Runs `postroad up` between a client and an SMTP sink, with Knot as its name server and dkimpy
+//! signing its test mail.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -20,9 +21,9 @@ use super::world::{domain, until, up_command};
 use super::{ARRIVAL_TIMEOUT, Dialogue};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// Debian's, which sees the modules of Debian's packages.
+/// Debian's Python, which can import modules from Debian packages.
 pub const PYTHON: &str = "/usr/bin/python3";
-/// Octets of one string in a TXT record (RFC 1035 section 3.3).
+/// Maximum bytes per string in a TXT record (RFC 1035 section 3.3).
 const TXT_STRING_BYTES_MAX: usize = 255;
 
 /// Prints a signature for each selector.
@@ -35,13 +36,13 @@ for selector in selectors:
                                       include_headers=[b"from", b"to", b"subject", b"date"]))
 "#;
 
-/// The domains around a relay: `shop.test` and `list.test` send, `home.test` is ours, `away.test` has the sink as its MX, and
-/// `block.test` is a block list that works.
+/// The DNS and next hop around a relay. `shop.test` and `list.test` send mail, the relay hosts
+/// `home.test`, the sink is the MX of `away.test`, and `block.test` is a working block list.
 pub struct Site {
     /// Names without `.test`, each with the text of its TXT record.
     pub txt_records: Vec<(String, String)>,
     pub sink: Sink,
-    /// The sink runs on it.
+    /// The runtime of the sink.
     pub runtime: Runtime,
     resolver: String,
     _knot: Knot,
@@ -49,7 +50,7 @@ pub struct Site {
 }
 
 impl Site {
-    /// Starts name server and sink. `more`: further TXT records.
+    /// Starts the name server and sink. `more` adds TXT records.
     pub fn start(more: &[(&str, &str)]) -> Result<Site> {
         let dir = tempfile::tempdir_in("/var/tmp")?;
         let openssl = |line: &str| {
@@ -101,7 +102,8 @@ impl Site {
         Ok(path)
     }
 
-    /// A message with one RSA signature for each selector. `form`: the canonicalization of header and body.
+    /// A message with one RSA signature for each selector. `form`: the canonicalization of header
+    /// and body.
     pub fn sign(
         &self,
         message: &str,
@@ -142,7 +144,8 @@ impl Site {
         Ok(relay)
     }
 
-    /// Waits for the message with this id, and gives its Authentication-Results: nothing if it has none.
+    /// Waits for a message and returns its `Authentication-Results`, or an empty string if it has
+    /// none.
     pub fn wait_for_auth_results(&self, id: u64) -> Result<String> {
         let wait_for_auth_results = until(ARRIVAL_TIMEOUT, || {
             self.sink.first_accepted_at(id).is_some()
@@ -152,14 +155,14 @@ impl Site {
     }
 }
 
-/// A `postroad up` that runs.
+/// A running `postroad up`.
 pub struct Relay {
     pub process: Process,
     pub address: String,
     pub dir: TempDir,
 }
 
-/// How a message is handed over.
+/// The envelope and transfer command of a test message.
 #[derive(Clone, Copy)]
 pub struct Envelope {
     pub from: &'static str,
@@ -168,7 +171,7 @@ pub struct Envelope {
     pub chunked: bool,
 }
 
-/// From the shop itself to us.
+/// Mail sent directly from `shop.test` to the relay's domain.
 pub const DIRECT: Envelope = Envelope {
     from: "news@shop.test",
     to: "ann@home.test",
@@ -176,14 +179,15 @@ pub const DIRECT: Envelope = Envelope {
 };
 
 impl Relay {
-    /// Sends a message over a connection of its own; no line of it may begin with a dot. Gives the time from its first octet to the 250.
+    /// Sends a message on a new connection and returns the time from its first byte to the 250. No
+    /// line may start with a dot.
     pub fn send(&self, envelope: Envelope, id: u64, message: &str) -> Result<Duration> {
         let mut dialogue = Dialogue::open(&self.address)?;
         dialogue.expect("EHLO client.test", 250)?;
         dialogue.expect(&format!("MAIL FROM:<{}> BODY=8BITMIME", envelope.from), 250)?;
         dialogue.expect(&format!("RCPT TO:<{}>", envelope.to), 250)?;
         let content = format!("X-Id: {id}\r\n{message}");
-        // The dialogue ends the last line.
+        // The client appends the final CRLF.
         let wire = if envelope.chunked {
             format!(
                 "BDAT {} LAST\r\n{}",
@@ -202,7 +206,7 @@ impl Relay {
         Ok(took)
     }
 
-    /// Its last lines, for a failure.
+    /// Returns the tail of the relay's log, for failure messages.
     pub fn log(&self) -> String {
         let log = fs::read_to_string(self.dir.path().join("up.log")).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
@@ -210,7 +214,7 @@ impl Relay {
     }
 }
 
-/// A message of the shop. `fields` and `body` end their lines with CRLF.
+/// Returns a message from `shop.test`. `fields` and `body` must use CRLF.
 pub fn shop_message(fields: &str, body: &str) -> String {
     format!(
         "From: Shop <news@shop.test>\r\nTo: ann@home.test\r\nSubject: Your order\r\nDate: Thu, 01 Jan 2026 00:00:00 +0000\r\n\

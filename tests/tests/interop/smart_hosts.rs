@@ -1,4 +1,4 @@
-//! A provider that takes mail only from who logs in: a Postfix with SASL, one port for each mechanism.
+//! A smart host that requires authentication: a Postfix with SASL and one port per mechanism.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -16,16 +16,16 @@ use super::next_hops::mailboxes;
 use super::world::until;
 use super::{ARRIVAL_TIMEOUT, Dialogue};
 
-/// As SASL's library names them, and a domain whose mail goes there by this one.
+/// Each SASL mechanism, with the sender domain that uses it.
 const MECHANISMS: [(&str, &str); 3] = [
     ("PLAIN", "plain.example"),
     ("LOGIN", "login.example"),
     ("SCRAM-SHA-256", "scram.example"),
 ];
 const USERNAME: &str = "relay";
-/// SASL's word for whose users these are.
+/// The SASL realm of the users.
 const REALM: &str = "provider.test";
-/// Writes a password into the database that Cyrus SASL reads: no program of its own is needed for that.
+/// Perl script that writes a password to the Cyrus SASL database, so that no SASL tool is needed.
 const SET_PASSWORD: &str = r#"
 use DB_File; use Fcntl;
 my ($file, $user, $realm, $password) = @ARGV;
@@ -35,9 +35,9 @@ $users{"$user\0$realm\0userPassword"} = $password;
 
 struct Provider {
     postfix: Postfix,
-    /// In the order of [`MECHANISMS`].
+    /// Listen addresses, in the order of [`MECHANISMS`].
     ports: Vec<String>,
-    /// Where a certificate stands in for the login.
+    /// Listen address that authenticates by client certificate.
     connector: String,
     dir: PathBuf,
 }
@@ -45,7 +45,7 @@ struct Provider {
 impl Provider {
     fn start(dir: &Path, password: &str) -> Result<Provider> {
         postfix::installed()?;
-        // Debian's Postfix looks there, whatever its own setting says.
+        // Debian's Postfix uses this directory regardless of its config.
         let sasl = dir.join("etc/sasl");
         fs::create_dir_all(&sasl)?;
         set_password(dir, password)?;
@@ -83,7 +83,7 @@ impl Provider {
             setup.services.push(line);
             ports.push(address);
         }
-        // As a connector of Exchange Online: no login, and only for a known certificate.
+        // Like an Exchange Online connector: no login, but a known client certificate is required.
         let connector = free_address()?;
         write_certificate(&dir.join("known"))?;
         setup.services.push(format!(
@@ -100,7 +100,7 @@ impl Provider {
         })
     }
 
-    /// Messages of alice.
+    /// Returns the number of messages in alice's mailbox.
     fn count(&self) -> usize {
         fs::read_dir(self.dir.join("mail/alice/new")).map_or(0, Iterator::count)
     }
@@ -121,12 +121,13 @@ fn set_password(dir: &Path, password: &str) -> Result<()> {
     let mut perl = Command::new("perl");
     perl.args(["-e", SET_PASSWORD]).arg(&file);
     run(perl.args([USERNAME, REALM, password]))?;
-    // Postfix reads it as its own user.
+    // Postfix reads the file as its own user.
     fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
     chown(&file, Some(0), Some(0)).context("a Postfix of our own needs root")
 }
 
-/// Each domain's mail to others goes by the provider's port for its mechanism.
+/// Returns resources that route each domain's outbound mail to the provider's port for its
+/// mechanism.
 fn resources(provider: &Provider) -> String {
     let domain = |domain: &str, address: &str, auth: &str| {
         let port = address.rsplit(':').next().unwrap_or_default();
@@ -257,7 +258,7 @@ fn smart_host_login_works_and_defers_on_wrong_password() {
         }
         // The provider's administrator changes the password first.
         set_password(&world.provider.dir, "second")?;
-        // Who is logged in stays so until its connection ends.
+        // A login stays valid until its connection closes.
         let ended = || {
             let log = world.provider.postfix.log();
             log.matches("disconnect from").count() >= MECHANISMS.len()
@@ -280,7 +281,7 @@ fn smart_host_login_works_and_defers_on_wrong_password() {
         );
         let secret = world.dir.path().join("files/secrets/provider/password");
         fs::write(secret, "second\n")?;
-        // With no one's help.
+        // The message is retried without manual action.
         world.expect_delivered(MECHANISMS.len() + 1)
     });
 }

@@ -1,4 +1,5 @@
-//! Mail of strangers through `postroad up` to Postfix, with knot as the name server: what is marked, and what is refused.
+//! Inbound verification through `postroad up` to Postfix, with Knot as the name server: which mail
+//! is marked and which is rejected.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -134,7 +135,7 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
         "{fields:?}"
     );
 
-    // It claims that we have verified it.
+    // The message carries a forged `Authentication-Results` field in the relay's name.
     let forged = "Authentication-Results: postroad.test; dmarc=pass\n".to_owned()
         + &message("boss@bank.test");
     let (accepted, said) = swaks("boss@bank.test", "refused@strict.test", &forged)?;

@@ -1,4 +1,5 @@
-//! Forwarded and list mail: our Authentication-Results beside the verdicts of mailauth, dkimpy and OpenDMARC's library.
+//! Compares the relay's `Authentication-Results` for forwarded and list mail with mailauth, dkimpy
+//! and libopendmarc.
 
 use std::process::Command;
 
@@ -26,8 +27,9 @@ const resolver = async (name, type) => {
 })();
 "#;
 
-/// Prints dkimpy's DKIM and OpenDMARC's DMARC for each case. OpenDMARC judges the results of others: dkimpy's, and mailauth's SPF.
-/// It is given the record, because it would ask the system's name servers.
+/// Prints dkimpy's DKIM and OpenDMARC's DMARC result for each case. OpenDMARC takes dkimpy's DKIM
+/// and mailauth's SPF results as input. It is given the DMARC record, because it would otherwise
+/// query the system's name servers.
 const DKIMPY_AND_OPENDMARC: &str = r#"
 import ctypes, dkim, email, email.utils, json, sys
 given = json.load(open(sys.argv[1]))
@@ -57,12 +59,12 @@ for case, mailauth in zip(given["cases"], sys.argv[2].splitlines()):
     print("+".join(results) or "none", VERDICT[library.opendmarc_get_policy_to_enforce(context)])
 "#;
 
-/// A forwarder that keeps the shop's return path, whose SPF record does not name it.
+/// The original return path, kept by a forwarder that its SPF record does not authorize.
 const ORIGINAL_RETURN_PATH: &str = "bounces@far.shop.test";
-/// A list, or a forwarder that puts in its own return path.
+/// The return path of a list, or of a forwarder that rewrites it.
 const LIST_RETURN_PATH: &str = "owner@list.test";
 
-/// Name, return path and message.
+/// Returns the name, return path and message of each case.
 fn cases(site: &Site, ed25519: &Key) -> Result<Vec<(&'static str, &'static str, String)>> {
     let plain = shop_message(
         "Content-Type: text/plain; charset=utf-8\r\nContent-Transfer-Encoding: 8bit\r\n",
@@ -134,7 +136,7 @@ fn cases(site: &Site, ed25519: &Key) -> Result<Vec<(&'static str, &'static str, 
     ])
 }
 
-/// The results of a method in our field; for SPF the first is that of MAIL FROM.
+/// Returns a method's results from the relay's field. For SPF, the first is that of MAIL FROM.
 fn method_results<'f>(field: &'f str, method: &str) -> Vec<&'f str> {
     let results = field
         .split(';')
@@ -196,7 +198,8 @@ fn forwarded_and_list_mail_results_match_other_verifiers() -> Result<()> {
             "| {name} | {ours} | {mailauth} | {} |",
             others.replace(' ', " | ")
         );
-        // mailauth calls a wrong body hash neutral. RFC 8601 section 2.7.1 has fail for a signature that does not verify.
+        // mailauth calls a wrong body hash neutral. RFC 8601 section 2.7.1 has fail for a signature
+        // that does not verify.
         if ours != mailauth.replace("neutral", "fail") || others != format!("{dkim} {dmarc}") {
             differ.push(format!("{name}: {field}"));
         }

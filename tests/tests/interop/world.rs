@@ -1,4 +1,5 @@
-//! A Postfix in front, `postroad up` in the middle, a Postfix behind it with mailboxes, and further mail servers where a test wants them.
+//! The interop environment: a client Postfix, `postroad up`, a next hop Postfix with mailboxes, and
+//! optional further mail servers.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -17,30 +18,31 @@ use super::conversion::users;
 use super::next_hops::{NextHop, Server, mailboxes};
 use super::signatures::Key;
 
-/// The domain whose mail we sign, if [`Spec::next_hops`] are there.
+/// The domain whose mail the relay signs, if [`Spec::next_hops`] is not empty.
 pub const SIGNED: &str = "signed.test";
-/// All of them take mail after this time at most, on a machine that does other things as well.
+/// Timeout for all servers to start on a busy machine.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// What is special.
+/// Options for the test environment.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Spec {
-    /// Our edge's limit.
+    /// The edge's message size limit.
     pub edge_size_limit: Option<&'static str>,
-    /// The next hop's limit, octets.
+    /// The next hop's message size limit in bytes.
     pub next_hop_size_limit: Option<u64>,
-    /// Further ones, each for a domain of its own. Then our clients may relay, and mail of [`SIGNED`] is signed.
+    /// Additional next hops, each with its own domain. If any are given, clients may relay and mail
+    /// from [`SIGNED`] is signed.
     pub next_hops: &'static [Server],
 }
 
-/// All of them, on ports that were free. Dropped, all of it is taken away.
+/// All servers of the test environment, on free ports. Removed on drop.
 pub struct World {
     // Dropped in this order: the client first, the next hop last, then their files.
     front: Postfix,
     _middle: Process,
     back: Postfix,
     pub next_hops: Vec<NextHop>,
-    /// Of [`SIGNED`].
+    /// The DKIM key of [`SIGNED`].
     pub key: Key,
     front_address: String,
     edge_address: String,
@@ -48,14 +50,14 @@ pub struct World {
 }
 
 impl World {
-    /// Starts all three and waits until they listen.
+    /// Starts all servers and waits until they listen.
     ///
     /// # Errors
-    /// Also when Postfix is not installed, or this is not root.
+    /// Fails if a server does not start, Postfix is missing, or the user is not root.
     pub fn start(spec: Spec) -> Result<World> {
         postfix::installed()
             .context("POSTROAD_SKIP_INTEROP=1 leaves out the tests with Postfix")?;
-        // Not in the build's folder, which other users often may not enter.
+        // Avoid the build directory, which other users often cannot enter.
         let dir = tempfile::Builder::new()
             .prefix("postroad-interop-")
             .tempdir_in("/var/tmp")?;
@@ -112,27 +114,27 @@ impl World {
         Ok(world)
     }
 
-    /// Where Postfix takes mail for us.
+    /// Returns the address of the client Postfix.
     pub fn front(&self) -> &str {
         &self.front_address
     }
 
-    /// Where we take mail.
+    /// Returns the relay's SMTP address.
     pub fn edge(&self) -> &str {
         &self.edge_address
     }
 
-    /// The log of the Postfix in front.
+    /// Returns the log of the client Postfix.
     pub fn front_log(&self) -> String {
         self.front.log()
     }
 
-    /// The log of the Postfix behind us.
+    /// Returns the log of the next hop Postfix.
     pub fn back_log(&self) -> String {
         self.back.log()
     }
 
-    /// All logs, for a failure.
+    /// Returns all logs, for failure messages.
     pub fn logs(&self) -> String {
         let ours = fs::read_to_string(self.dir.path().join("up/up.log")).unwrap_or_default();
         let further: String = self.next_hops.iter().map(NextHop::log).collect();
@@ -166,7 +168,7 @@ impl World {
         .map(|_| ())
     }
 
-    /// `postroad queue` with these arguments; its answer.
+    /// Runs `postroad queue` and returns its output.
     pub fn queue(&self, arguments: &[&str]) -> Result<String> {
         run(Command::new(program()?)
             .arg("queue")
@@ -181,7 +183,8 @@ impl World {
         fs::read_dir(new).map_or(0, Iterator::count)
     }
 
-    /// The messages of a mailbox, as soon as there are so many. More would be copies.
+    /// Waits until a mailbox has `messages` messages and returns them. More are an error, since
+    /// they would be duplicates.
     pub fn mailbox(&self, mailbox: &str, messages: usize, limit: Duration) -> Result<Vec<Vec<u8>>> {
         until(limit, || self.count(mailbox) >= messages);
         let mut found = Vec::new();
@@ -201,7 +204,7 @@ impl World {
         Ok(found)
     }
 
-    /// From now on the next hop takes mail to grey@example.com.
+    /// Makes the next hop accept mail to `grey@example.com`.
     pub fn lift_greylisting(&self) -> Result<()> {
         fs::write(self.dir.path().join("back/grey"), "")?;
         let config = self.dir.path().join("back/etc");
@@ -209,7 +212,7 @@ impl World {
         Ok(())
     }
 
-    /// The delivery reports so far.
+    /// Returns the DSNs received so far.
     pub fn reports(&self) -> Result<Vec<Vec<u8>>> {
         let new = fs::read_dir(self.mailbox_dir("sender").join("new"));
         let entries = new.into_iter().flatten();
@@ -221,7 +224,7 @@ impl World {
     }
 }
 
-/// Waits until something is so; false when it never was.
+/// Polls a condition until it is true. Returns `false` on timeout.
 pub fn until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     let end = Instant::now() + limit;
     loop {
@@ -235,7 +238,7 @@ pub fn until(limit: Duration, condition: impl Fn() -> bool) -> bool {
     }
 }
 
-/// Postfix as the next hop: example.com and the senders' domains live there, with the users that the tests name.
+/// Returns the config of the next hop Postfix, which hosts example.com and the senders' domains.
 fn next_hop(dir: &Path, listen: &str, spec: Spec) -> Result<Setup> {
     let grey = dir.join("grey");
     fs::create_dir_all(dir)?;
@@ -253,7 +256,7 @@ fn next_hop(dir: &Path, listen: &str, spec: Spec) -> Result<Setup> {
     Ok(setup)
 }
 
-/// What is declared: our edge, and the domains of all next hops.
+/// Returns the resources for the edge and the domains of all next hops.
 fn resources(back: &str, next_hops: &[NextHop], spec: Spec) -> String {
     let size = spec
         .edge_size_limit
@@ -276,7 +279,7 @@ fn resources(back: &str, next_hops: &[NextHop], spec: Spec) -> String {
     resources
 }
 
-/// A domain whose mail goes to this address; `outbound`: what holds for mail from it.
+/// Returns a RelayDomain that routes to `target`. `outbound` holds its outbound settings, if any.
 pub fn domain(name: &str, target: &str, outbound: &str) -> String {
     let (host, port) = target.split_once(':').unwrap_or_default();
     let outbound = match outbound {
@@ -290,12 +293,12 @@ pub fn domain(name: &str, target: &str, outbound: &str) -> String {
     )
 }
 
-/// `postroad up` in a world without names.
+/// Starts `postroad up` with a resolver that always answers NXDOMAIN.
 pub fn up(dir: &Path, edge: &str, resources: &str) -> Result<Process> {
     up_with_resolver(&harness::name_server::empty(), dir, edge, resources)
 }
 
-/// The same with this name server.
+/// Starts `postroad up` with the given resolver.
 pub fn up_with_resolver(
     resolver: &str,
     dir: &Path,
@@ -305,7 +308,7 @@ pub fn up_with_resolver(
     start(dir, "up", &mut up_command(resolver, dir, edge, resources)?)
 }
 
-/// Its command, for further arguments.
+/// Returns the `postroad up` command, so that the caller can add arguments.
 pub fn up_command(resolver: &str, dir: &Path, edge: &str, resources: &str) -> Result<Command> {
     let files = dir.join("files");
     fs::create_dir_all(&files)?;

@@ -1,5 +1,5 @@
-//! Parked mail on a small disk: what passes through is several times what the disk holds, some of it is parked, and the
-//! segments that it lies in are collected. `SIZE=full` lets 20 GB through 2 GB, with 1 of 10,000 parked.
+//! Log garbage collection on a small disk. Several times the disk's capacity passes through while a
+//! few messages stay queued. `SIZE=full` sends 20 GB through 2 GB, with 1 in 10,000 staying queued.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
 use proto::v1::{DiskStatus, ItemFilter};
 use proto::{client::QueueClient, v1::AdminAction};
 
-/// For all messages to get their 250, and for the queue to be empty after that.
+/// Timeout for all messages to be accepted and the queue to drain.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// Between two looks at the disks.
+/// Interval between disk usage checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 async fn disks(admin: &QueueClient) -> BTreeMap<u64, DiskStatus> {
@@ -24,7 +24,8 @@ async fn disks(admin: &QueueClient) -> BTreeMap<u64, DiskStatus> {
         .collect()
 }
 
-/// First index of each group's log, added up over the nodes: it goes up as the log is truncated.
+/// Returns the sum of the first log indexes of all groups and nodes. It grows as logs are
+/// truncated.
 async fn first_indexes(admin: &QueueClient) -> u64 {
     let statuses = admin.admin().statuses().await;
     let statuses = statuses.into_iter().filter_map(|(_, status)| status.ok());
@@ -40,7 +41,8 @@ async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
     // Each segment of the log holds about one parked message.
     let one_of = size(25, 10_000);
     let (disk, segment) = size(("64MiB", "1MiB"), ("2GiB", "64MiB"));
-    // The full size parks 50 messages in 310 segments: 3.2 GB, were each to pin its own.
+    // At full size, 50 messages stay queued across 310 segments, which would be 3.2 GB if each
+    // pinned its segment.
     let (count, message_bytes) = size((5_000, 45_000), (500_000, 40_000));
     let open = Arc::new(AtomicBool::new(false));
     let gate = open.clone();
@@ -113,7 +115,7 @@ async fn parked_mail_pins_no_disk_while_several_times_the_disk_passes() {
     let parked = count / one_of as u64;
     assert!(cluster.queued(&admin).await.unwrap() >= parked);
 
-    // All that was parked is still there, octet for octet.
+    // All queued messages are still intact.
     open.store(true, Ordering::SeqCst);
     let filter = ItemFilter::default();
     let drain = Instant::now();

@@ -1,5 +1,5 @@
-//! What is declared goes to the queue and from there to every node, against real processes: three queue nodes, two edges, two
-//! delivery nodes, none of which reads a file of resources.
+//! Config distribution through the queue, with real processes: three queue nodes, two edges and two
+//! delivery nodes, none of which reads resource files.
 
 use std::path::Path;
 use std::process::Output;
@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-/// What takes longer on a loaded machine does not work.
+/// Timeout for all waits, with slack for a loaded machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn describe_output(output: &Output) -> String {
@@ -45,7 +45,7 @@ pub(crate) fn inbound(name: &str, domain: &str, port: u16) -> String {
     )
 }
 
-/// Sends a message and gives the reply that decided: the one to RCPT when that is no 250, else the one to the final dot.
+/// Sends a message and returns the first rejection, or else the reply to the final dot.
 pub(crate) async fn send(edge: u16, from: &str, to: &str, message: &str) -> String {
     let stream = TcpStream::connect(("127.0.0.1", edge)).await.unwrap();
     let (read, mut write) = stream.into_split();
@@ -74,7 +74,7 @@ pub(crate) async fn send(edge: u16, from: &str, to: &str, message: &str) -> Stri
     last
 }
 
-/// Waits until the sink has a message, and gives its first octets.
+/// Waits until the sink has a message, and returns its first bytes.
 pub(crate) async fn wait_for_message(sink: &Sink, id: u64) -> String {
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
@@ -86,7 +86,7 @@ pub(crate) async fn wait_for_message(sink: &Sink, id: u64) -> String {
     }
 }
 
-/// Waits until so many nodes watch and have all that is declared.
+/// Waits until `count` nodes watch the config and are up to date.
 async fn wait_for_config_sync(cluster: &Cluster, count: usize) -> Value {
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
@@ -127,7 +127,8 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
     let applied = cluster.postroad(&["apply", "-f", &dir]).await.unwrap();
     let took = begun.elapsed();
     assert!(applied.status.success(), "{}", describe_output(&applied));
-    // The command said that all have it: so the next mail to any edge is taken, and leaves.
+    // `apply` reported that all nodes have the config, so any edge must accept mail and it must be
+    // delivered.
     for (id, edge) in (1..).zip(&edges) {
         let reply = send(*edge, "a@b.test", "x@shop.test", &message(id, "a@b.test")).await;
         assert!(reply.starts_with("250"), "{reply}");
@@ -140,7 +141,7 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
     );
     wait_for_config_sync(&cluster, 7).await;
 
-    // How long a change takes to every node: from the answer to the Put to the last acknowledgement.
+    // Measure propagation time, from the Put response to the last acknowledgement.
     let mut effective: Vec<u64> = Vec::new();
     for n in 0..5 {
         let two = inbound("shop", "shop.test", sink.port) + &inbound("more", "more.test", 1000 + n);
@@ -155,7 +156,7 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
     }
     println!("applied to acknowledged by all 7 nodes, ms: {effective:?}");
 
-    // Another writer is told whose it is, and changes nothing.
+    // A different writer is rejected with the current owner's name.
     let other = cluster
         .postroad(&["apply", "-f", &dir, "--writer", "intruder"])
         .await
@@ -167,7 +168,7 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
         describe_output(&other)
     );
 
-    // All queue nodes die at once; what was declared is there again, for nodes that start too.
+    // The config survives a crash of all queue nodes and reaches restarted nodes.
     for name in cluster.names("queue-") {
         cluster.kill(&name).unwrap();
     }
@@ -193,7 +194,8 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
         "{metrics}"
     );
 
-    // What is not declared any more is refused again: by all that are connected, so these come first.
+    // Mail for a pruned domain is rejected again. `apply` waits only for connected nodes, so wait
+    // for them first.
     wait_for_config_sync(&cluster, 7).await;
     write(&files, &inbound("more", "more.test", sink.port));
     let pruned = cluster

@@ -1,5 +1,5 @@
-//! Full disks. Each queue node has a small file system of its own; root and loop devices are needed. A machine without is a
-//! failure; `POSTROAD_SKIP_DISKS=1` leaves these tests out.
+//! Full-disk tests. Each queue node has its own small file system, which needs root and loop
+//! devices. The tests fail without them; `POSTROAD_SKIP_DISKS=1` skips them.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,18 +14,20 @@ use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-/// For whatever is waited for here.
+/// Timeout for all waits.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
-/// Between two looks.
+/// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// More messages than these disks hold.
 const ENDLESS: u64 = 1_000_000;
-/// Recipients of a message that is meant to fill the metadata store: about 40 messages fill a memtable.
+/// Recipients of a message that is meant to fill the metadata store: about 40 messages fill a
+/// memtable.
 const RECIPIENTS: usize = 400;
-/// How long such a message waits for its 250: an edge holds the reply back while the queue is closed.
+/// Timeout for a filler message's 250. An edge delays the reply while the queue is unavailable.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Queue nodes on disks of so many MiB, of which the queue may use all but 16.
+/// Returns a spec with queue nodes on disks of these sizes in MiB. The queue may use all but 16 MiB
+/// of each.
 fn on_small_disks(sink: &Sink, mebibytes: [u64; 3]) -> (Spec, [SmallDisk; 3], TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let mut spec = Spec::full(&[("d0.test", sink.port), ("d1.test", sink.port)]);
@@ -48,7 +50,7 @@ fn load(count: u64) -> Load {
     }
 }
 
-/// Which queue nodes say that they are full.
+/// Returns the IDs of the queue nodes that report a full disk.
 async fn full_nodes(admin: &QueueClient) -> Vec<u64> {
     let statuses = admin.admin().statuses().await;
     let statuses = statuses.into_iter().filter_map(|(_, status)| status.ok());
@@ -56,7 +58,7 @@ async fn full_nodes(admin: &QueueClient) -> Vec<u64> {
     full.map(|s| s.node).collect()
 }
 
-/// Used and allowed of each disk, MiB, for people.
+/// Describes each node's disk usage and limit in MiB.
 async fn disks(admin: &QueueClient) -> BTreeMap<u64, String> {
     let statuses = admin.admin().statuses().await;
     let statuses = statuses.into_iter().filter_map(|(_, status)| status.ok());
@@ -79,14 +81,14 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
     let mut cluster = Cluster::start_without(spec, "delivery-").await.unwrap();
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
-    // Slow enough to look at the disks meanwhile.
+    // Send slowly enough to observe the disks filling.
     let slow = Load {
         pause: Duration::from_millis(80),
         ..load(ENDLESS)
     };
     let mut client = Client::start(&cluster.edges, slow);
 
-    // One replica is full: mail goes on.
+    // With one replica full, mail is still accepted.
     let begun = Instant::now();
     while full_nodes(&admin).await != [3] {
         cluster.check_all_running().unwrap();
@@ -109,7 +111,7 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
         "one full disk is nobody's trouble"
     );
 
-    // Two are: clients are told to come again.
+    // With two replicas full, clients get temporary rejections.
     while client.ledger.refusals().is_empty() {
         cluster.check_all_running().unwrap();
         assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
@@ -123,7 +125,7 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
         client.ledger.acked(),
         disks(&admin).await
     );
-    // A full one that waited for room for too long closes and opens again, and is not seen in between.
+    // A full node that waits too long for space reopens its store, and reports no status meanwhile.
     while full_nodes(&admin).await.len() < 2 {
         cluster.check_all_running().unwrap();
         assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
@@ -134,7 +136,7 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
         "{refusals:?}"
     );
 
-    // Settles go through, and make room.
+    // Settles still commit, and free space.
     let drain = Instant::now();
     for name in cluster.names("delivery-") {
         cluster.spawn(&name).unwrap();
@@ -167,8 +169,8 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
     let tally = judge(&after, &[&sink], &[]);
     tally.assert_ok();
     assert_eq!(tally.acked, 200);
-    // The third, whose disk is the smallest, is spared what the others can take without it, settles too, and so nothing of its
-    // own ends: it stays full until it is replaced (docs/operation.md, Disks).
+    // The third node has the smallest disk. It is sent nothing that the others can commit without
+    // it, including settles, so it stays full until replaced (`docs/operation.md`, Disks).
     while full_nodes(&admin).await.iter().any(|id| *id != 3) {
         cluster.check_all_running().unwrap();
         assert!(drain.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
@@ -197,7 +199,8 @@ async fn externally_filled_disks_recover_without_loss() {
         ..load(ENDLESS)
     };
     let mut client = Client::start(&cluster.edges, steady);
-    // Longer than a flush of the state and the five seconds to the next attempt to open it; or than a disk may hang.
+    // Longer than a state flush plus the five-second reopen delay. At full size, also longer than
+    // the hung-disk timeout.
     let held = size(Duration::from_secs(8), Duration::from_secs(45));
     for filled in [&disks[..1], &disks[..]] {
         let before = client.ledger.acked();
@@ -269,8 +272,8 @@ async fn send_to_many(port: u16, domain: &str) -> bool {
     tokio::time::timeout(REPLY_TIMEOUT, session).await == Ok(Some(()))
 }
 
-/// Moves the tables of a node's metadata store to `to`. Its journal and its log stay, so only fjall's background threads write
-/// there. On a shared disk, chance decides who finds it full first.
+/// Moves the tables of a node's metadata store to `to`. The journal and log stay, so only fjall's
+/// background threads write there. On a shared disk, any writer could hit the limit first.
 async fn move_tables(cluster: &mut Cluster, node: &str, to: &Path) {
     cluster.terminate(node, WAIT_TIMEOUT).await.unwrap();
     let tables = cluster.data(node).join("meta/keyspaces");

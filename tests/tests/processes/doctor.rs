@@ -1,4 +1,4 @@
-//! `postroad doctor` as people call it, with knot as the name server.
+//! Tests the `postroad doctor` command, with Knot as the name server.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
@@ -22,7 +22,7 @@ const NS: &str = "@ NS ns1.invalid.\n";
 const KEY: &str = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
 const RECORD: &str = "v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
 
-/// The exit code, standard output and standard error.
+/// Runs `postroad doctor` and returns its exit code, stdout and stderr.
 fn doctor(words: &str, files: Option<&Path>) -> (i32, String, String) {
     let mut command = Command::new(program().unwrap());
     command.env_clear().arg("doctor").args(words.split(' '));
@@ -38,7 +38,7 @@ fn doctor(words: &str, files: Option<&Path>) -> (i32, String, String) {
     )
 }
 
-/// `SPF Pass` and so on.
+/// Returns each check with its verdict, such as `SPF Pass`.
 fn verdicts(json: &str) -> Vec<String> {
     let all: Value = serde_json::from_str(json).unwrap();
     let text = |value: &Value| value.as_str().unwrap().to_owned();
@@ -46,7 +46,8 @@ fn verdicts(json: &str) -> Vec<String> {
     all["checks"].as_array().unwrap().iter().map(line).collect()
 }
 
-/// A relay that asks this name server, and sends for bücher.example; `more` goes on in its `outbound`.
+/// Writes resources for a relay that uses `resolver` and sends for bücher.example. `more` is
+/// appended to `outbound`.
 fn resources(resolver: &str, more: &str) -> tempfile::TempDir {
     let files = tempfile::tempdir().unwrap();
     let text = format!(
@@ -98,7 +99,7 @@ fn the_printed_records_set_up_a_new_domain() {
         knot.zone(zone, &format!("{NS}{text}"));
     }
 
-    // The addresses are those of the relay's name by now.
+    // The addresses now come from the relay's host name.
     let (code, json, error) = doctor("bücher.example -o json", Some(files.path()));
     let expected = "SPF Pass, DKIM Pass, DMARC Pass, MX Pass, MX Pass, MTA-STS Warn, EHLO Pass, PTR Pass, PTR Pass";
     assert_eq!(

@@ -1,15 +1,15 @@
-//! What does not die but hangs, and what dies in the middle of a delivery: real processes. `SIZE=full` stops a node for
-//! 60 s instead of 6.
+//! Tests real processes that hang, are partitioned, or die during a delivery. `SIZE=full` pauses a
+//! node for 60 s instead of 6.
 
 use std::time::{Duration, Instant};
 
 use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
 
 const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
-/// For all messages to get their 250, and for the queue to be empty after that.
+/// Timeout for all messages to be accepted and the queue to drain.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
-/// A lease session that is not kept alive ends after 30 s; the rest is for the commit of its end, for the grant and for
-/// the delivery itself.
+/// Deadline for redelivery: the 30 s lease session TTL, plus time to commit the expiry, grant a new
+/// lease and deliver.
 const REDELIVERY_DEADLINE: Duration = Duration::from_secs(35);
 
 fn spec(sink: &Sink) -> Spec {
@@ -17,8 +17,8 @@ fn spec(sink: &Sink) -> Spec {
     Spec::full(&relays)
 }
 
-/// A delivery node dies while its transactions wait for the reply to DATA: no final dot was sent, so there is no reason for
-/// a second copy of anything, and no reason to wait for longer than its lease session.
+/// A delivery node dies while its transactions wait for the reply to DATA. No final dot was sent,
+/// so nothing may be duplicated or delayed beyond the lease session TTL.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
     let sink = Sink::stalling("delivery-1.chaos.test").await.unwrap();
@@ -29,7 +29,7 @@ async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
     let mut client = Client::start(&cluster.edges, Load::new(count, &DOMAINS));
     client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     let begun = Instant::now();
-    // What the other node has is through, and what this one has waits.
+    // By then the other node's mail is delivered, and this node's is stalled.
     let rest = loop {
         let (stalled, through) = (sink.stalled(), sink.count());
         if stalled > 0 && begun.elapsed() > Duration::from_secs(3) {
@@ -61,8 +61,8 @@ async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
     );
 }
 
-/// SIGSTOP on the queue node that leads most: it answers nobody and closes nothing. Then it goes on, with a term that
-/// is over and a clock that has jumped.
+/// Sends SIGSTOP to the queue node that leads the most shards, leaving its connections open. It
+/// resumes with a stale term and a clock jump.
 #[tokio::test(flavor = "multi_thread")]
 async fn paused_and_resumed_leader_loses_no_mail() {
     let sink = Sink::start().await.unwrap();
@@ -105,8 +105,8 @@ async fn paused_and_resumed_leader_loses_no_mail() {
     tally.assert_ok();
 }
 
-/// The queue node that leads most is cut off from the other two, while edges and delivery nodes reach all three: mail goes
-/// on with those that are a majority, and what the one alone said counts for nothing that was promised.
+/// Partitions the queue node that leads the most shards from the other two, while clients still
+/// reach all three. The majority keeps serving, and no acknowledged mail is lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_cut_off_with_its_clients_loses_nothing() {
     let sink = Sink::start().await.unwrap();
@@ -155,7 +155,7 @@ async fn a_leader_cut_off_with_its_clients_loses_nothing() {
     );
 }
 
-/// Power that comes and goes: all queue processes killed every few seconds, again and again.
+/// Simulates repeated power failures by killing all queue processes every few seconds.
 #[tokio::test(flavor = "multi_thread")]
 async fn all_queue_processes_killed_again_and_again_lose_nothing() {
     let sink = Sink::start().await.unwrap();

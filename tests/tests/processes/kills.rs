@@ -1,5 +1,5 @@
-//! The promise, held against real processes: three queue nodes, two edges, two delivery nodes, a client that keeps
-//! books, and somebody who pulls plugs. `SIZE=full` sends 20,000 messages.
+//! Checks that acknowledged mail is never lost when processes are killed. Uses three queue nodes,
+//! two edges, two delivery nodes and a recording client. `SIZE=full` sends 20,000 messages.
 
 use std::time::{Duration, Instant};
 
@@ -10,11 +10,12 @@ use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
 const DOMAINS: [&str; 7] = [
     "d0.test", "d1.test", "d2.test", "d3.test", "d4.test", "d5.test", "d6.test",
 ];
-/// For all messages to get their 250, and for the queue to be empty after that.
+/// Timeout for all messages to be accepted and the queue to drain.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Transactions that one delivery node can have past the final dot: 20 connections to the one site.
+/// Maximum transactions past the final dot per delivery node: its 20 connections to the one next
+/// hop.
 const IN_DOUBT_MAX: usize = 20;
-/// What follows a kill is looked at so long.
+/// Observation window after a kill.
 const OBSERVATION_WINDOW: Duration = Duration::from_secs(5);
 
 fn spec(sink: &Sink) -> Spec {
@@ -25,7 +26,7 @@ fn spec(sink: &Sink) -> Spec {
 /// Kills a node of each kind in turn while mail flows; each is started again before the next.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_mail_survives_kill_of_any_node() {
-    // The next hop thinks for a moment before its 250, so that a delivery node can die meanwhile.
+    // Delay the next hop's 250, so that a delivery node can die while waiting for it.
     let reply_delay = Duration::from_millis(20);
     let sink = Sink::with(Box::new(|_| Verdict::Accept), reply_delay)
         .await
@@ -34,7 +35,7 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
     let admin = cluster.admin().unwrap();
     admin.ready(Duration::from_secs(10)).await.unwrap();
     let count = size(3_000, 20_000);
-    // By progress, so that there is always mail under way.
+    // Kills are triggered by progress, so that mail is always in flight.
     let victims: &[&str] = &[
         "queue",
         "queue",
@@ -95,7 +96,8 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
     }
     tally.assert_ok();
     assert_eq!(tally.acked as u64, count);
-    // More would be mail that waits half an hour without any delivery node having died over it.
+    // Any more would be mail that waits half an hour although no delivery node died while sending
+    // it.
     assert!(unsure <= killed.len() * IN_DOUBT_MAX, "{unsure} items");
     assert_eq!(
         sink.unidentified(),
@@ -104,7 +106,7 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
     );
 }
 
-/// The power of the whole rack fails, more than once.
+/// Simulates repeated power failures of the whole rack.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_mail_survives_kill_of_all_queue_nodes() {
     let sink = Sink::start().await.unwrap();
@@ -180,7 +182,7 @@ async fn wiped_queue_node_refuses_to_start_with_advice() {
         last.contains("node 2 already took part") && last.contains("new id"),
         "{log}"
     );
-    // It goes on refusing, and the others go on without it.
+    // The node keeps refusing to start, and the others run without it.
     cluster.spawn("queue-2").unwrap();
     let process = cluster.process("queue-2").unwrap();
     let status = process.end(Duration::from_secs(30)).await.unwrap();
@@ -190,7 +192,7 @@ async fn wiped_queue_node_refuses_to_start_with_advice() {
     }
 }
 
-/// A rolling restart of everything: an upgrade. Nobody notices.
+/// A rolling restart of all nodes, as in an upgrade, loses and duplicates nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_restart_loses_and_duplicates_nothing() {
     let sink = Sink::start().await.unwrap();

@@ -1,4 +1,4 @@
-//! Limits that several nodes share: a smart host's day, and a network's hour.
+//! Rate limits shared by several nodes: a smart host's daily limit and a network's hourly limit.
 
 use std::time::{Duration, Instant};
 
@@ -47,7 +47,7 @@ async fn daily_limit_holds_across_nodes_and_restarts_until_raised() {
     };
     let mut cluster = Cluster::prepare(spec).unwrap();
     declare(&cluster, sink.port, 10);
-    // Six messages go; after a restart of everything four more, and four wait.
+    // Six messages are sent. After a full restart, four more are sent and four wait.
     for (first, count, left) in [(0, 6, 0), (6, 8, 4)] {
         for name in cluster.names("") {
             if first > 0 {
@@ -89,7 +89,7 @@ async fn two_edges_share_the_hourly_limit_of_a_network() {
         cluster.spawn(name).unwrap();
         cluster.ready(name).await.unwrap();
     }
-    // Edges hear their number every five seconds.
+    // Edges learn the number of edges every five seconds.
     tokio::time::sleep(Duration::from_secs(8)).await;
     for port in &cluster.edges {
         let server = format!("127.0.0.1:{port}");

@@ -1,4 +1,5 @@
-//! Much at once, and nothing at all: big mail beside small, a dead destination beside a live one, an idle cluster.
+//! Load tests: large mail next to small, a dead destination next to a live one, and an idle
+//! cluster.
 
 use std::time::{Duration, Instant};
 
@@ -6,9 +7,9 @@ use harness::process::sink::Verdict;
 use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
 use proto::v1::ItemFilter;
 
-/// For all messages to get their 250, and for the queue to be empty after that.
+/// Timeout for all messages to be accepted and the queue to drain.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
-/// What each process may have had in memory at once, octets.
+/// Limit on each process's peak memory, in bytes.
 const MEMORY_MAX: u64 = 512 << 20;
 
 fn mebibytes(bytes: u64) -> f64 {
@@ -61,7 +62,8 @@ async fn big_mail_passes_beside_small_in_bounded_memory() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_destination_does_not_hold_up_another() {
     let sink = Sink::start().await.unwrap();
-    // One refuses connections; one takes them and never says a word, which holds up whoever waits for it.
+    // One destination refuses connections. The other accepts them but never greets, which ties up
+    // the client.
     let nobody = free_port::free_port().unwrap();
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let spec = Spec::full(&[
@@ -86,7 +88,7 @@ async fn a_dead_destination_does_not_hold_up_another() {
         ..Load::new(40, &["live.test"])
     };
     dead.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    // 250 is said at commit; what is counted is applied, a moment later.
+    // The 250 is sent at commit, but messages are counted only once applied.
     let until = Instant::now() + Duration::from_secs(20);
     let mut waiting = cluster.queued(&admin).await.unwrap();
     while waiting < count && Instant::now() < until {
@@ -163,7 +165,7 @@ async fn deferred_mail_of_an_idle_cluster_is_tried_again_when_it_is_due() {
         .duration_since(deferred[0]);
     println!("deferred once, delivered {wait:.1?} later; 30 s ± 10 % is declared");
     assert_eq!(deferred.len(), 1);
-    // The chance of ±10 % is the policy's; above it lies what a loaded machine takes.
+    // The policy has ±10% jitter. The upper bound adds slack for a loaded machine.
     assert!(wait >= Duration::from_secs(27), "too soon: {wait:?}");
     assert!(wait < Duration::from_secs(40), "too late: {wait:?}");
     let until = Instant::now() + Duration::from_secs(10);

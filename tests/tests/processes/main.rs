@@ -1,4 +1,4 @@
-//! Real processes on one machine, a client that keeps books, and what befalls them.
+//! Tests with real processes on one machine, a recording client and injected faults.
 
 mod collect;
 mod config;

@@ -1,4 +1,5 @@
-//! Every command of the README and the manual that needs no Kubernetes, run as it stands there. `tests/cluster/suite` runs the others.
+//! Runs, verbatim, every command of the README and manual that needs no Kubernetes.
+//! `tests/cluster/suite` runs the others.
 
 use std::fs;
 use std::path::Path;
@@ -6,9 +7,10 @@ use std::process::{Command, Stdio};
 
 use harness::process::node::program;
 
-/// What needs more than this machine has is left out.
+/// Environment variable that skips tests whose requirements this machine lacks.
 const SKIP: &str = "POSTROAD_SKIP_INTEROP";
-/// A machine of its own: no network but loopback, no other process, and an /etc that nobody else reads.
+/// Script prelude for the sandbox, which has loopback networking only, no other processes and a
+/// private `/etc`.
 const PRELUDE: &str = r#"
 set -euo pipefail
 shopt -s expand_aliases
@@ -24,7 +26,7 @@ until_it_answers() { for _ in $(seq 300); do if "$@" >/dev/null 2>&1; then retur
 until_up_is_ready() { until_it_answers grep '^postroad accepts' lines; }
 "#;
 
-/// The blocks for a shell in a section of a page.
+/// Returns the shell blocks in a section of a page.
 fn blocks(page: &str, section: &str) -> Vec<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let text = fs::read_to_string(root.join(page)).unwrap();
@@ -131,7 +133,8 @@ fn the_readme_runs_a_relay_and_sends_through_it() {
     );
 }
 
-/// A person reads the password that `account add` prints, and types it. Until then the account is in effect.
+/// Rewrites commands to pass on the password that `account add` prints, and to retry `send` until
+/// the account is active.
 fn with_generated_password(commands: &str) -> String {
     let lines = commands.lines().map(|line| {
         if line.contains("postroad account add ") && !line.contains("--password-stdin") {
@@ -155,7 +158,7 @@ fn password_client_relays_through_oauth_only_provider() {
     let [provider, start, send] = &blocks(page, "Try it")[..] else {
         panic!("three terminals");
     };
-    // The provider says what it took.
+    // The provider prints the mail that it accepts.
     let log = run(&format!(
         "{} >taken &\nuntil_it_answers test -s provider.crt\n{} >lines &\nuntil_up_is_ready\n{}\n\
          until_it_answers grep bob@example.net taken\ncat taken\n",
@@ -231,7 +234,7 @@ until_it_answers sh -c 'postroad upgrade | grep newest'
     ));
 }
 
-/// The first block of a page whose opening fence goes on with `language`.
+/// Returns the first code block of a page whose opening fence is followed by `language`.
 fn first_block(page: &str, language: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let text = fs::read_to_string(root.join(page)).unwrap();

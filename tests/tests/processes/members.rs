@@ -1,4 +1,5 @@
-//! Queue nodes come and go under load: real processes, nothing acknowledged lost. `SIZE=full`: 3 to 6 to 3 with 16 shards.
+//! Adds and removes real queue node processes under load, without losing acknowledged mail.
+//! `SIZE=full` scales from 3 to 6 to 3 nodes with 16 shards.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -8,9 +9,9 @@ use proto::QueueClient;
 use proto::v1::{AddNodeRequest, MembersResponse};
 
 const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
-/// For all messages to get their 250, for the queue to be empty, for groups to be where they should be.
+/// Timeout for mail to be accepted, the queue to drain, or placement to converge.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
-/// Mail passes when so many more messages got 250.
+/// Number of further 250 replies that show that mail is flowing.
 const PROGRESS_MESSAGES: u64 = 50;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -24,7 +25,7 @@ fn spec(sink: &Sink) -> Spec {
     }
 }
 
-/// Waits until the nodes are as they should be and `done`; what is seen last is the error.
+/// Waits until the membership satisfies `done`. On timeout, panics with the last response.
 async fn until(
     admin: &QueueClient,
     what: &str,
@@ -47,12 +48,12 @@ fn nodes(members: &MembersResponse) -> Vec<u64> {
     members.nodes.iter().map(|node| node.node).collect()
 }
 
-/// Each group on three nodes of these, with a leader, and nothing left to do.
+/// Returns whether every group has a leader and three voters among `on`, with no moves pending.
 fn is_converged(members: &MembersResponse, on: &[u64]) -> bool {
     is_converged_with(members, on, 3)
 }
 
-/// The same with another number of copies.
+/// Like `is_converged`, with a replication factor of `copies`.
 fn is_converged_with(members: &MembersResponse, on: &[u64], copies: usize) -> bool {
     members.moves_left == 0
         && members.groups.iter().all(|group| {
@@ -64,7 +65,7 @@ fn is_converged_with(members: &MembersResponse, on: &[u64], copies: usize) -> bo
         })
 }
 
-/// Replicas and leaders are within one of even.
+/// Returns whether replica and leader counts differ by at most one between nodes.
 fn is_balanced(members: &MembersResponse) -> bool {
     let mut held: BTreeMap<u64, (u32, u32)> =
         nodes(members).into_iter().map(|id| (id, (0, 0))).collect();
@@ -97,8 +98,8 @@ async fn load(count: u64, cluster: &Cluster) -> Client {
     Client::start(&cluster.edges, load)
 }
 
-/// Mail that comes for as long as nobody stops it, and stays in the queue: the only delivery node is not there. So every replica
-/// that comes must get bodies, and every one that goes has some.
+/// Kills the only delivery node and starts an endless load. The mail stays queued, so every replica
+/// move involves bodies.
 async fn start_undelivered_load(cluster: &mut Cluster) -> Client {
     cluster.kill("delivery-1").unwrap();
     let client = load(u64::MAX, cluster).await;
@@ -109,7 +110,7 @@ async fn start_undelivered_load(cluster: &mut Cluster) -> Client {
     client
 }
 
-/// The nodes are where they shall be, and mail comes still: all of it arrives.
+/// Checks that mail is still accepted, then stops the client and waits for the queue to drain.
 async fn finish_and_drain(cluster: &mut Cluster, admin: &QueueClient, client: &mut Client) {
     let acked = client.ledger.acked();
     client
@@ -123,8 +124,8 @@ async fn finish_and_drain(cluster: &mut Cluster, admin: &QueueClient, client: &m
         .unwrap();
 }
 
-/// What is refused is refused with a text that says what to do; what is moved is moved; a node that joins is known, and one
-/// that leaves is gone, whether or not its replicas had arrived.
+/// Checks that invalid requests are rejected with advice, and that a node can join and leave,
+/// whether or not its replicas have arrived.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_joins_under_load_and_leaves_again_and_nothing_is_lost() {
     let sink = Sink::start().await.unwrap();
@@ -199,7 +200,7 @@ async fn a_node_joins_under_load_and_leaves_again_and_nothing_is_lost() {
     judge(&client, &[&sink], &[]).assert_ok();
 }
 
-/// A disk is lost: its node id is removed, another one takes its place, and the old id never comes back.
+/// A node that has lost its disk cannot rejoin under its old ID.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_node_is_refused_under_its_old_id() {
     let sink = Sink::start().await.unwrap();
@@ -220,7 +221,8 @@ async fn a_wiped_node_is_refused_under_its_old_id() {
     );
 }
 
-/// The whole way: nodes come, replicas and leaders spread, a disk is lost and replaced, nodes go.
+/// The full cycle: nodes join, replicas and leaders rebalance, a lost disk is replaced, and nodes
+/// leave.
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nodes_become_more_and_three_again_under_load() {
     let sink = Sink::start().await.unwrap();
@@ -254,7 +256,8 @@ async fn three_nodes_become_more_and_three_again_under_load() {
         nodes(m) == now && is_converged(m, &now) && is_balanced(m)
     })
     .await;
-    // It is told of the first three nodes, and must find the others before those go.
+    // The delivery node is configured with the first three nodes, and must discover the others
+    // before those leave.
     cluster.spawn("delivery-1").unwrap();
     cluster.ready("delivery-1").await.unwrap();
     while now.len() > 3 {
@@ -270,7 +273,8 @@ async fn three_nodes_become_more_and_three_again_under_load() {
     judge(&client, &[&sink], &[]).assert_ok();
 }
 
-/// A queue that began with single copies gets three of each group while mail goes through; from then on a node may die.
+/// Raises the replication factor from 1 to 3 under load. The queue then survives the loss of a
+/// node.
 #[tokio::test(flavor = "multi_thread")]
 async fn single_copies_become_three_under_load_and_then_a_node_may_die() {
     let sink = Sink::start().await.unwrap();
@@ -287,7 +291,7 @@ async fn single_copies_become_three_under_load_and_then_a_node_may_die() {
     let refused = admin.admin().set_replication_factor(5).await.unwrap_err();
     let text = refused.to_string();
     assert!(text.contains("need 5 nodes, and 3 can have one"), "{text}");
-    // Once every node's program was heard of, the control group takes the command.
+    // The control group accepts the command once it knows every node's software version.
     let end = Instant::now() + WAIT_TIMEOUT;
     while let Err(refused) = admin.admin().set_replication_factor(3).await {
         let text = refused.to_string();

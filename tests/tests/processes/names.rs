@@ -1,4 +1,5 @@
-//! Names as a pod has them: the program in a world where network, resolv.conf and port 53 are this test's own.
+//! Name resolution as in a pod. The program runs in namespaces where the test controls the network,
+//! `resolv.conf` and port 53.
 
 mod ipv6;
 
@@ -17,18 +18,19 @@ mod double;
 
 use double::{FakeNameServer, code, records};
 
-/// Set for the test's second process, which is in that world; the value is a folder of its own.
+/// Environment variable set for the test process inside the namespaces. Its value is a temporary
+/// directory.
 const INSIDE: &str = "POSTROAD_TEST_INSIDE";
-/// What needs more than this machine has is left out.
+/// Environment variable that skips tests whose requirements this machine lacks.
 const SKIP: &str = "POSTROAD_SKIP_INTEROP";
-/// The second process: loopback, the file, this test again.
+/// Script that brings up loopback, mounts `resolv.conf` and reruns the test.
 const ENTER: &str = r#"ip link set lo up && mount --bind "$1/resolv.conf" /etc/resolv.conf && exec "$2" --exact "$3" --nocapture"#;
-/// The file of a pod of the namespace `mail`.
+/// The `resolv.conf` of a pod in the namespace `mail`.
 const RESOLV_CONF: &str = "search mail.svc.cluster.local svc.cluster.local cluster.local\nnameserver 127.0.0.1\noptions ndots:5\n";
-/// What takes longer does not work.
+/// Timeout for all waits.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs this test again in the world.
+/// Reruns `test` in new mount and network namespaces.
 fn rerun_in_namespaces(test: &str) {
     let namespaces = |command: &mut Command| {
         if !rustix::process::geteuid().is_root() {
@@ -63,7 +65,7 @@ fn rerun_in_namespaces(test: &str) {
     assert!(status.success(), "{test} failed in its own world");
 }
 
-/// `up` with a domain for each of these targets on one port, which asks the system's name servers.
+/// Starts `postroad up` with the system resolver and one domain per target host, all on `port`.
 fn relay(folder: &Path, hosts: &[&str], port: u16) -> Process {
     let files = folder.join("files");
     std::fs::create_dir(&files).unwrap();
@@ -115,7 +117,7 @@ async fn a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by() {
     })
     .await;
     let sink = Sink::start().await.unwrap();
-    // The second is what `serviceRef` becomes.
+    // `serviceRef` expands to the second form.
     let hosts = [
         "mx.mail.svc.cluster.local",
         "mx.mail.svc",

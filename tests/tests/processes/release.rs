@@ -1,4 +1,5 @@
-//! A cluster of the first release is upgraded node by node under load, taken back while the format is held, and upgraded for good.
+//! Upgrades a first-release cluster node by node under load, rolls back while the storage format is
+//! held, then completes the upgrade.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,7 +12,7 @@ use harness::process::{Client, Cluster, Load, Sink, Spec, judge};
 
 const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Messages that each mix of programs must accept before the next node is replaced.
+/// Messages that each mix of versions must accept before the next node is replaced.
 const BETWEEN_STEPS: u64 = 100;
 
 /// Each domain belongs to a tenant of its own.

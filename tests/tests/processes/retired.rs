@@ -1,4 +1,4 @@
-//! Mail that waits while its domain is taken away, against real processes.
+//! Queued mail whose domain is deleted, tested with real processes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,8 @@ use crate::config::{
     describe_output, inbound, message, relay_domain, send, wait_for_message, write,
 };
 
-/// It went to the domain's MX, which leads back to the relay, or unsigned: its route and its key went with the domain.
+/// Without its route, the mail would go to the domain's MX, which loops back to the relay. Without
+/// its key, it would go unsigned.
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_mail_of_pruned_domain_keeps_route_and_signature() {
     let back = Arc::new(AtomicBool::new(false));

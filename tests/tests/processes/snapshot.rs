@@ -1,5 +1,5 @@
-//! A queue node that was away for longer than the log is kept for it: it comes back by snapshot, under load, and holds
-//! what it must hold when the others die.
+//! A queue node that is down for longer than the log retention catches up by snapshot under load,
+//! and has all data when the others die.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,22 +13,22 @@ use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
 use proto::client::QueueClient;
 use proto::v1::{AdminAction, ItemFilter};
 
-/// For whatever is waited for here.
+/// Timeout for all waits.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Between two looks.
+/// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Ids of the messages that wait all the time.
+/// First ID of the messages that stay queued throughout.
 const FIRST_PARKED_ID: u64 = 10_000_000;
-/// Of what passes one in so many is parked: some in each segment of the log.
+/// One in this many messages stays queued, so that every log segment has some.
 const PARKED_ONE_IN: usize = 200;
-/// The same, for small segments.
+/// Like `PARKED_ONE_IN`, for small segments.
 const PARKED_ONE_IN_SMALL: usize = 12;
-/// Bodies that rot on each sender: of the first ones, which are parked.
+/// Number of bodies to corrupt on each snapshot sender, taken from the first queued messages.
 const CORRUPTED_BODIES: usize = 6;
-/// More messages than anybody waits for.
+/// A message count that no test reaches.
 const ENDLESS: u64 = 1_000_000;
 
-/// What the leaders say of node 3, group by group: (group, state, entries behind).
+/// Returns node 3's progress as seen by the leaders: group, state and number of entries behind.
 async fn node_3_progress(admin: &QueueClient) -> Vec<(u32, String, u64)> {
     let statuses = admin.admin().statuses().await;
     let statuses = statuses.into_iter().filter_map(|(_, status)| status.ok());
@@ -47,7 +47,7 @@ async fn node_3_progress(admin: &QueueClient) -> Vec<(u32, String, u64)> {
     all
 }
 
-/// Waits until the four shards' leaders say so of node 3.
+/// Waits until node 3's progress satisfies `holds` in all four shards.
 async fn until(admin: &QueueClient, what: &str, holds: impl Fn(&str, u64) -> bool) {
     let begun = Instant::now();
     loop {
@@ -65,7 +65,8 @@ async fn until(admin: &QueueClient, what: &str, holds: impl Fn(&str, u64) -> boo
     }
 }
 
-/// From final dot to 250, of what was answered since: median, 99 %, worst.
+/// Formats the median, p99 and worst time from final dot to 250, for messages acknowledged in the
+/// interval.
 fn latency_summary(client: &Client, from: Instant, to: Instant) -> String {
     let attempts = client.ledger.attempts();
     let acked = attempts
@@ -92,7 +93,8 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
         false => Verdict::Defer,
     };
     let sink = Sink::with(Box::new(parked), Duration::ZERO).await.unwrap();
-    // Of what passes while it is away some is parked as well, in each segment of the log: so none of them dies as a whole.
+    // Keep some of the mail sent during the outage queued too, so that no log segment becomes
+    // entirely dead.
     let seen = open.clone();
     let later = move |_| match seen.load(Ordering::SeqCst) {
         true => Verdict::Accept,
@@ -122,7 +124,7 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
     let mut waiting = Client::start(&cluster.edges, waiting);
     waiting.wait_until_done(WAIT_TIMEOUT).await.unwrap();
 
-    // It is away while more passes than the log keeps for it.
+    // Stop node 3 while more mail passes than the log retains for it.
     cluster
         .terminate("queue-3", Duration::from_secs(20))
         .await
@@ -148,7 +150,8 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
         latency_summary(&client, away, Instant::now())
     );
 
-    // Meanwhile bodies that live rot on both of those who could send it a snapshot, each its own: they come from the other.
+    // Corrupt different live bodies on both possible snapshot senders. Each must fetch them from
+    // the other.
     let mut rotten = BTreeSet::new();
     for name in ["queue-1", "queue-2"] {
         let all = records(&cluster.data(name)).unwrap();
@@ -169,7 +172,7 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
     }
     assert_eq!(rotten.len(), 2 * CORRUPTED_BODIES);
 
-    // It comes back under load.
+    // Restart node 3 under load.
     let back = Instant::now();
     cluster.spawn("queue-3").unwrap();
     until(&admin, "it has caught up", |state, behind| {
@@ -203,7 +206,7 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
     println!("{fetched} rotten bodies came from another replica");
     assert!(fetched >= 1.0, "what rots at the sender was met");
 
-    // It and one other are a majority now: each of the others may die.
+    // Node 3 now forms a majority with either other node, so each of those may die.
     for name in ["queue-1", "queue-2"] {
         let dead = Instant::now();
         cluster.kill(name).unwrap();
@@ -222,7 +225,7 @@ async fn a_replica_comes_back_by_snapshot_and_then_the_others_die() {
     }
     client.stop().await;
 
-    // Nothing is lost: neither what passed nor what waited, whose bodies node 3 has by snapshot.
+    // No mail is lost, including the queued mail whose bodies node 3 got by snapshot.
     open.store(true, Ordering::SeqCst);
     let filter = ItemFilter {
         state: "Waiting".to_owned(),

@@ -1,4 +1,5 @@
-//! Webhooks with real processes. The sink is that of docs/webhooks.md, "Declare a sink".
+//! Webhook tests with real processes, using the EventSink from "Declare a sink" in
+//! `docs/webhooks.md`.
 
 mod cost;
 mod receiver;
@@ -21,7 +22,7 @@ use tokio::time::sleep;
 use receiver::{Inbox, Request, certificate, listen};
 use relay::{DOMAIN, Relay, WAIT_TIMEOUT, block, eventually, page};
 
-/// Has both public libraries verify a request, with the manual's code.
+/// Verifies a request with both public libraries, using the manual's code.
 fn assert_verifies(secret: &str, request: &Request, valid: bool) {
     let python = block("Verify requests", "python")
         + "import json, sys\nprint(json.dumps(verified_events(*json.loads(sys.argv[1]))))";
@@ -117,10 +118,11 @@ async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
         }
     });
     relay.allow_loopback();
-    // These two are older than the sink.
+    // These two messages predate the webhook.
     relay.send(2).await;
     sleep(Duration::from_secs(5)).await;
-    // Another tenant's sink shares the receiver, and would add events of a kind that `orders` does not get.
+    // Another tenant's webhook shares the receiver. A leak would add event kinds that `orders` does
+    // not subscribe to.
     let url = format!("http://127.0.0.1:{port}");
     let other = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: EventSink\nmetadata: {{name: theirs, namespace: other}}\n\
@@ -159,7 +161,7 @@ async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
     assert_eq!(inbox.events().len(), 21);
     assert_eq!(relay.status().await["dead_letters"], 0);
 
-    // The replay reaches back before the sink, and makes the dead letter again.
+    // The replay includes events from before the webhook existed, and recreates the dead letter.
     inbox.take();
     repaired.store(false, Ordering::SeqCst);
     relay.run(replay).await.unwrap();

@@ -111,8 +111,8 @@ async fn wiped_node_with_old_id_is_rejected_with_advice() {
     );
 }
 
-/// A queue node looks at ten thousand items a call, and gives a thousand destinations of a summary: what lies beyond must
-/// be found all the same, or `queue drop` drops less than it says.
+/// A queue node scans 10,000 items per call and returns 1,000 destinations per summary. The client
+/// must page through the rest, or `queue drop` would drop less than it reports.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_list_and_a_summary_reach_the_end_of_a_long_queue() {
     const MESSAGES: usize = 12;
@@ -162,7 +162,8 @@ async fn a_list_and_a_summary_reach_the_end_of_a_long_queue() {
     assert_eq!((first.as_str(), count), ("zz.test", 2));
     let all = admin.summary(0).await.unwrap().destinations;
     assert_eq!(all.len(), MESSAGES * ITEMS + 1);
-    // A summary without time still has exact totals, and admits that destinations are missing.
+    // A summary with no time budget still has exact totals, and reports that destinations are
+    // missing.
     for limit in [None, Some(2)] {
         let (quick, counted) = admin.summary_within(limit, Duration::ZERO).await.unwrap();
         assert_eq!(
@@ -172,7 +173,7 @@ async fn a_list_and_a_summary_reach_the_end_of_a_long_queue() {
     }
     assert_eq!(admin.destination("zz.test").await.unwrap().waiting, 3);
     assert_eq!(admin.destination("absent.test").await.unwrap().waiting, 0);
-    // What was found can be acted on as a whole.
+    // One action can cover all listed items.
     let all = admin.list(&v1::ItemFilter::default(), 3_000).await.unwrap();
     let items: Vec<_> = all.0.into_iter().filter_map(|item| item.item).collect();
     let held = admin.act(v1::AdminAction::Hold, items, "test", "why").await;

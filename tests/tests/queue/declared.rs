@@ -1,4 +1,4 @@
-//! What is declared reaches a queue node a moment after it began.
+//! A queue node receives its config shortly after it starts.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use harness::queue::{Options, Queue, append, report_settings};
 use queue::retry::Policy;
 use tokio::sync::watch;
 
-/// Mail of that moment got the default lifetime, and what failed then was put off by the default times.
+/// Mail that arrives before the config must not get the default lifetime and retry times.
 #[tokio::test(flavor = "multi_thread")]
 async fn starting_node_waits_for_configured_retry_policy() {
     let dir = tempfile::tempdir().unwrap();
@@ -29,7 +29,7 @@ async fn starting_node_waits_for_configured_retry_policy() {
             ..Policy::default()
         });
         settings_tx.send_replace(Some(report_settings()));
-        // Nothing else is told until the test ends.
+        // Keep the senders alive until the test ends.
         std::future::pending::<()>().await;
         drop((retry_tx, settings_tx));
     });

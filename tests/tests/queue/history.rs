@@ -1,4 +1,5 @@
-//! The history on real nodes: equal on all replicas, kept over restarts and moves, and private to each tenant.
+//! The history on real nodes: equal on all replicas, kept over restarts and moves, and private to
+//! each tenant.
 
 use std::fs;
 use std::path::Path;
@@ -58,7 +59,8 @@ async fn all(client: &QueueClient) -> Vec<Event> {
         .unwrap()
 }
 
-/// Delivers ten messages and returns their events. `both.test` gets the most mail, but not in any one shard.
+/// Delivers ten messages and returns their events. `both.test` gets the most mail, but not in any
+/// one shard.
 async fn deliver_ten(queue: &Queue) -> Vec<Event> {
     for (shard, own) in [(0, "r@a.test"), (1, "r@b.test")] {
         for to in [own, own, own, "r@both.test", "r@both.test"] {
@@ -203,7 +205,7 @@ async fn a_loss_is_a_gap_but_a_restart_or_an_upgrade_is_not() {
     assert!(!has_gap(read_all(&admin, &Filter::default()).await));
 }
 
-/// Doubles the number of nodes, and then removes all the first ones.
+/// Doubles the number of nodes, then removes all the original ones.
 async fn replace_all_nodes(count: u64) {
     let dir = tempfile::tempdir().unwrap();
     let mut queue = start(dir.path(), count).await;
@@ -226,7 +228,7 @@ async fn replace_all_nodes(count: u64) {
                 .is_ok_and(|members| members.nodes.iter().all(|it| it.node != node))
         })
         .await;
-        // A removed node may already have ended with an error that says so.
+        // A removed node may already have exited with an error about its removal.
         let _ = queue.stop_node(node).await.unwrap();
     }
     for address in &queue.endpoints()[count as usize..] {

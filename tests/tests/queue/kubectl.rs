@@ -1,4 +1,5 @@
-//! The operator's gateway in front of real queue nodes. Roles come from a list here, and from an API server in the cluster suite.
+//! The operator's gateway in front of real queue nodes. Roles come from a list here, and from an
+//! API server in the cluster suite.
 
 use std::fs;
 use std::path::Path;
@@ -16,14 +17,14 @@ use proto::{AppendResult, CallError, QueueClient};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Cluster {
-    /// What alice may do with the relay mail/postroad.
+    /// The verbs that alice is allowed on the relay `mail/postroad`.
     verbs: Mutex<Vec<Verb>>,
     nodes: Vec<String>,
     ca: CertificateAndKey,
 }
 
 impl Cluster {
-    /// For a queue that was started in `dir`.
+    /// Creates a fake cluster for a queue that was started in `dir`.
     pub(super) fn new(dir: &Path, queue: &Queue) -> anyhow::Result<Arc<Cluster>> {
         Ok(Arc::new(Cluster {
             verbs: Mutex::new(vec![Verb::Get]),
@@ -110,7 +111,7 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
     for (node, address) in (1_u64..).zip(&cluster.nodes) {
         assert_eq!(admin.status(address).await?.node, node);
     }
-    // Her cached grant is of no use for another token or another relay.
+    // Alice's cached authorization must not apply to another token or relay.
     for (relay, token, reason) in [
         ("mail/postroad", "token-of-bob", "\"bob\" cannot get"),
         ("shop/postroad", "token-of-alice", "\"alice\" cannot get"),
@@ -144,7 +145,8 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
     cluster.verbs.lock().unwrap().push(Verb::ReadContent);
     assert_eq!(read().await?.unwrap(), &b"Subject: a\r\n\r\nb\r\n"[..]);
 
-    // A user has all rights in the namespace of the same name. The one message is of the tenant `default`.
+    // A user has all rights in the namespace of the same name. The one message is of the tenant
+    // `default`.
     let as_tenant = |user: &str, tenant: &str| {
         let mut gateway = Gateway::new(port, "mail/postroad", &format!("token-of-{user}")).unwrap();
         gateway.set_tenant(tenant).unwrap();

@@ -1,4 +1,4 @@
-//! Clients in the process of their queue node, as in `postroad up`.
+//! Clients in the same process as their queue node, as in `postroad up`.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Passes streams on to the node, and notes which were opened.
+/// Forwards streams to the node and records which were opened.
 struct RecordingNode {
     node: Arc<dyn LocalNode>,
     opened: Mutex<Vec<&'static str>>,
@@ -92,7 +92,7 @@ async fn a_role_has_no_more_rights_than_over_grpc() {
     assert_eq!(codes, [Some(tonic::Code::PermissionDenied); 3]);
 }
 
-/// An open stream would keep the store in use, and its client would wait at a node that is gone.
+/// An open stream would keep the store in use, and its client would wait on a stopped node.
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_end_with_their_node_and_clients_find_it_again() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! A queue that was off for longer than its mail lives.
+//! A queue that was down for longer than its message lifetime.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use harness::queue::{Options, Queue, append};
 use queue::retry::Policy;
 use tokio::sync::watch;
 
-/// Mail is given up after this.
+/// Time after which mail expires.
 const LIFETIME: Duration = Duration::from_secs(3);
 
-/// It was returned within the first second, before any delivery node was there.
+/// Overdue mail must not bounce at startup, before a delivery node has connected.
 #[tokio::test(flavor = "multi_thread")]
 async fn mail_that_expired_while_the_queue_was_off_is_delivered() {
     let dir = tempfile::tempdir().unwrap();

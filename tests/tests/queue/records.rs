@@ -1,4 +1,5 @@
-//! Records through real nodes: writes, pages, watches, a change of leader, tenants, and the version that they need.
+//! Key-value records on real nodes: writes, paging, watches, leader changes, tenants and version
+//! gating.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -23,7 +23,8 @@ use crate::kubectl::Cluster;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RECIPIENT: &str = "bob@example.net";
 
-/// Its port-forward announces the port in the file `port`, and ends when that file changes.
+/// A fake kubectl. Its port-forward announces the port from the file `port`, and exits when that
+/// file changes.
 const KUBECTL: &str = r#"#!/bin/sh
 case "$*" in
 *"config view"*) printf '{"users": [{"user": {"token": "%s"}}]}' "$(cat token)" ;;

@@ -1,4 +1,4 @@
-//! Room on a queue node's disk: what fills it, what still passes when it is full, and that it comes back.
+//! Disk space on a queue node: filling it, settling while it is full, and reclaiming it.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,19 +12,22 @@ use proto::v1::append_request::What;
 /// Small segments, so that a test fills many.
 const SEGMENT_BYTES: u64 = 2 << 20;
 
-/// Room comes back this long after the mail is gone: a flush of the state, and a start when the node had to close.
+/// Timeout for space to be reclaimed after delivery: a state flush, plus a reopen if the node had
+/// to close.
 const RECLAIM_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn body(size: usize) -> Bytes {
     Bytes::from(format!("Subject: room\r\n\r\n{}\r\n", "x".repeat(size)))
 }
 
-/// The second: an answer was lost on the way, and the client asked again.
+/// Returns whether an append succeeded. `AlreadyQueued` means that a response was lost and the
+/// client retried.
 fn is_accepted(result: &AppendResult) -> bool {
     matches!(result, AppendResult::Created | AppendResult::AlreadyQueued)
 }
 
-/// Appends from many places at once until the queue says that it is full; how much it took.
+/// Appends from `concurrency` tasks until the queue is full, and returns the number of accepted
+/// messages.
 async fn fill(edge: &QueueClient, concurrency: usize) -> usize {
     let mut places = tokio::task::JoinSet::new();
     for _ in 0..concurrency {
@@ -54,8 +57,8 @@ async fn three_full_disks_take_settles_and_then_mail_again() {
     fill_and_recover(3, 8, 3).await;
 }
 
-/// More is under way than the room that is kept for settles: each shard has mail that finds no place, and settles stand
-/// behind it.
+/// More mail is in flight than the space reserved for settles, so each shard has settles queued
+/// behind mail that does not fit.
 #[tokio::test(flavor = "multi_thread")]
 async fn overfilled_disk_does_not_block_settles() {
     fill_and_recover(1, 64, 1).await;
@@ -90,7 +93,7 @@ async fn fill_and_recover(replicas: u64, concurrency: usize, rounds: usize) {
     }
 }
 
-/// How many segments hold records.
+/// Returns the number of log segments in use.
 fn segments(data: &Path) -> usize {
     let names = std::fs::read_dir(data.join("log")).unwrap();
     names
@@ -128,7 +131,8 @@ async fn idle_shards_do_not_pin_segments_of_busy_shard() {
             }
             deliver_all(&delivery, 4, 10).await.unwrap();
         }
-        // 30 MB went through 15 segments. Nothing comes any more, and still all but the last one or two are released.
+        // 30 MB passed through 15 segments. Even without further writes, all but the last one or
+        // two must be released.
         let since = Instant::now();
         for node in 1..=replicas {
             while segments(&queue.data(node)) > 3 {

@@ -1,4 +1,4 @@
-//! What a queue node gives to a tenant's certificate.
+//! Tests what a queue node allows a tenant's certificate to access.
 
 use std::fs;
 use std::path::Path;
@@ -20,7 +20,7 @@ use tonic_prost::ProstCodec;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The methods that are open to tenants. Whoever adds one must limit its answer to the tenant.
+/// The RPCs that tenants may call. A new one must limit its response to the caller's tenant.
 const TENANT_METHODS: [&str; 16] = [
     "Queue/WatchTopology",
     "Admin/Summary",
@@ -40,7 +40,7 @@ const TENANT_METHODS: [&str; 16] = [
     "Records/Watch",
 ];
 
-/// A queue of one shard, and a certificate for the tenant `shop`.
+/// Starts a one-shard queue and issues a certificate for the tenant `shop`.
 async fn start(dir: &Path) -> Result<(Queue, QueueClient)> {
     let queue = Queue::start(
         dir,
@@ -61,7 +61,7 @@ async fn start(dir: &Path) -> Result<(Queue, QueueClient)> {
     Ok((queue, edge))
 }
 
-/// Appends a message with one item of `bank` and so many of `shop`.
+/// Appends a message with one item of `bank` and `shop_items` items of `shop`.
 async fn append(edge: &QueueClient, shop_items: usize) -> Ulid {
     let id = edge.new_message_id(wall_ms(), rand::random());
     let body = Bytes::from_static(b"Subject: a\r\n\r\n");
@@ -247,7 +247,7 @@ async fn every_other_method_refuses_a_tenant() -> Result<()> {
             connect(queue.peer_address(1)),
         );
         for method in &methods {
-            // Naming another tenant closes the open methods too.
+            // A request that names another tenant is denied even for the open RPCs.
             if TENANT_METHODS.contains(&method.as_str()) && named != Some("bank") {
                 continue;
             }

@@ -1,4 +1,5 @@
-//! A new version of the stored format: it waits, is held, comes into force, and shuts older programs out.
+//! Storage format upgrades: a new version waits, can be held, becomes active, and then locks out
+//! older binaries.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use proto::v1::UpgradeAction;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Asks until the answer has these words.
+/// Repeats an upgrade action until the response contains `words`.
 pub async fn wait_for_upgrade_status(admin: &QueueClient, action: UpgradeAction, words: &str) {
     let mut last = String::new();
     for _ in 0..100 {
@@ -33,7 +34,7 @@ async fn a_new_format_waits_can_be_held_and_has_no_way_back() {
     let admin = queue.client("admin").unwrap();
     wait_for_upgrade_status(&admin, UpgradeAction::Unspecified, "newest").await;
 
-    // The program is replaced.
+    // Simulate upgrading the binary.
     queue.stop_node(1).await.unwrap().unwrap();
     queue.options.state_machine = queue::version::NEWEST;
     queue.start_node(1).unwrap();
@@ -41,7 +42,7 @@ async fn a_new_format_waits_can_be_held_and_has_no_way_back() {
     wait_for_upgrade_status(&admin, UpgradeAction::Unspecified, "in 60 min").await;
     wait_for_upgrade_status(&admin, UpgradeAction::Hold, "held back").await;
 
-    // The way back is open, and the choice outlives it.
+    // A rollback still works, and the hold survives it.
     queue.stop_node(1).await.unwrap().unwrap();
     queue.options.state_machine = 3;
     queue.start_node(1).unwrap();

@@ -1,14 +1,15 @@
-//! Which package may use which.
+//! The allowed dependencies between packages.
 
-/// A package, what of the workspace it may use, and which other crates.
+/// A package, its allowed workspace dependencies, and its allowed external crates.
 type Rule = (
     &'static str,
     &'static [&'static str],
     Option<&'static [&'static str]>,
 );
 
-/// What each package may use of this workspace (ARCHITECTURE.md, code map), and for cores which other crates.
-/// `None`: any crate; it is a driver and owns sockets, tasks and clocks.
+/// Each package's allowed workspace dependencies (see the code map in `ARCHITECTURE.md`) and, for
+/// pure cores, external crates. `None` allows any crate, for drivers that own sockets, tasks and
+/// clocks.
 pub const GRAPH: &[Rule] = &[
     ("keys", &[], Some(KEYS_LIBRARIES)),
     ("mail", &[], Some(CORE_LIBRARIES)),
@@ -173,7 +174,7 @@ pub const GRAPH: &[Rule] = &[
     ),
 ];
 
-/// Packages that are in no program: they may use whatever they test.
+/// Packages that are not shipped, and may depend on anything that they test.
 pub const TEST_PACKAGES: &[&str] = &[
     "tests",
     "harness",
@@ -188,7 +189,7 @@ pub const TEST_PACKAGES: &[&str] = &[
     "fuzz-checks",
 ];
 
-/// Crates of values and bytes: none of them has a task, a socket, a clock or a random source of its own.
+/// External crates allowed in pure cores. None has its own tasks, sockets, clock or random source.
 const CORE_LIBRARIES: &[&str] = &[
     "bytes",
     "idna",
@@ -200,24 +201,24 @@ const CORE_LIBRARIES: &[&str] = &[
     "crc32c",
     "sha2",
 ];
-/// Cores of the nodes also count and log what they decide.
+/// The nodes' decision-making cores may also record metrics and logs.
 const DECIDING_LIBRARIES: &[&str] = &["bytes", "metrics", "rand", "tracing"];
-/// `keys` reads what was encoded, and files.
+/// `keys` decodes keys and reads files.
 const KEYS_LIBRARIES: &[&str] = &["base64", "thiserror", "x509-parser"];
-/// `sasl` hashes passwords: functions of their arguments.
+/// `sasl` hashes passwords, which is a pure computation.
 const SASL_LIBRARIES: &[&str] = &["aws-lc-rs", "base64", "stringprep", "thiserror", "zeroize"];
-/// `token` checks signatures: functions of their arguments.
+/// `token` verifies signatures, which is a pure computation.
 const TOKEN_LIBRARIES: &[&str] = &["aws-lc-rs", "base64", "serde", "serde_json", "thiserror"];
-/// `tls-policy` matches certificates: functions of their arguments.
+/// `tls-policy` matches certificates, which is a pure computation.
 const TLS_POLICY_LIBRARIES: &[&str] = &[
     "aws-lc-rs",
     "rustls-pki-types",
     "rustls-webpki",
     "thiserror",
 ];
-/// `mime` knows the character sets in which people wrote.
+/// `mime` converts between character sets.
 const MIME_LIBRARIES: &[&str] = &["base64", "encoding_rs", "memchr"];
-/// `resource` also reads YAML, seals keys (ciphers are functions of their arguments), and describes its kinds to Kubernetes.
+/// `resource` also parses YAML, encrypts keys (a pure computation) and generates Kubernetes CRDs.
 const RESOURCE_LIBRARIES: &[&str] = &[
     "aws-lc-rs",
     "bytes",

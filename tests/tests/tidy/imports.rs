@@ -1,11 +1,12 @@
-//! No import circle spans two folders of a crate. The rule follows `crate::` paths between top-level modules, outside tests.
+//! Checks that no import cycle spans two directories of a crate. It follows `crate::` paths between
+//! top-level modules, outside tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What each crate or module uses.
+/// The direct dependencies of each crate or module.
 pub type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
-/// Everything that `from` uses, directly or through others.
+/// Returns the transitive dependencies of `from`.
 pub fn reachable<'a>(graph: &Graph<'a>, from: &str) -> BTreeSet<&'a str> {
     let mut found = BTreeSet::new();
     let mut open: Vec<&'a str> = graph.get(from).into_iter().flatten().copied().collect();
@@ -17,7 +18,7 @@ pub fn reachable<'a>(graph: &Graph<'a>, from: &str) -> BTreeSet<&'a str> {
     found
 }
 
-/// The first names of the `crate::` paths in a file.
+/// Returns the first segment of each `crate::` path in a file.
 fn imported(text: &str) -> BTreeSet<&str> {
     let code = text.split("\nmod tests {").next().unwrap_or_default();
     let mut names = BTreeSet::new();

@@ -1,19 +1,19 @@
-//! The relaxed form of a body (RFC 6376 section 3.4.4), from pieces that end anywhere.
+//! Streaming relaxed body canonicalization (RFC 6376 section 3.4.4).
 
-/// Octets of the relaxed form that are gathered before they are given on: hashing small runs costs more than copying them.
+/// Output buffer size. Hashing small runs costs more than copying them.
 const BUFFER_BYTES: usize = 16 * 1024;
 
-/// Brings a body into its relaxed form.
+/// A streaming relaxed body canonicalizer.
 #[derive(Debug)]
 pub(super) struct RelaxedCanonicalizer {
     out: Vec<u8>,
-    /// Line ends that count only when something follows.
+    /// Pending line endings, emitted only if content follows.
     line_ends: u64,
-    /// White space that counts only when something follows within its line.
+    /// Pending whitespace, emitted only if content follows on the same line.
     space: bool,
-    /// A carriage return, of which it is not known whether it ends the line.
+    /// A pending carriage return that may be part of a line ending.
     cr: bool,
-    /// Anything was given on or waits in `out`.
+    /// Whether any output has been produced.
     has_output: bool,
 }
 
@@ -30,13 +30,13 @@ impl Default for RelaxedCanonicalizer {
 }
 
 impl RelaxedCanonicalizer {
-    /// Takes the next piece; `emit` gets what is certain.
+    /// Processes the next chunk and passes finished output to `emit`.
     pub(super) fn push(&mut self, mut piece: &[u8], mut emit: impl FnMut(&[u8])) {
         while let Some((&first, rest)) = piece.split_first() {
             if std::mem::take(&mut self.cr) {
                 if first == b'\n' {
                     self.line_ends += 1;
-                    // White space at the end of a line is nothing.
+                    // Trailing whitespace is removed.
                     self.space = false;
                     piece = rest;
                     continue;
@@ -58,12 +58,12 @@ impl RelaxedCanonicalizer {
         }
     }
 
-    /// The body ends here.
+    /// Ends the body and emits the remaining output.
     pub(super) fn finish(mut self, mut emit: impl FnMut(&[u8])) {
         if std::mem::take(&mut self.cr) {
             self.data(b"\r", &mut emit);
         }
-        // Empty lines at the end are nothing, the end of the last line is, and a body of nothing is empty.
+        // Trailing empty lines are removed. A non-empty body ends with CRLF.
         if self.has_output {
             self.out.extend_from_slice(b"\r\n");
         }
@@ -114,7 +114,7 @@ mod tests {
         out
     }
 
-    /// The rules as they stand in the RFC, over whole lines.
+    /// A line-based reference implementation of the RFC's rules.
     fn reference_relaxed(body: &str) -> String {
         let mut lines: Vec<String> = body
             .split("\r\n")

@@ -1,5 +1,5 @@
-//! Keys from files: what the resources of a directory name, in `DIR/secrets/NAME/private.key`, as a Secret holds it. Read again when a
-//! file or a resource changes, and until the system lets us read it.
+//! Loads DKIM keys from `DIR/secrets/NAME/private.key`, the layout of a mounted Secret. Reloads
+//! when a file or resource changes, and retries after read errors.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -13,17 +13,17 @@ use tokio_util::sync::CancellationToken;
 
 use super::{MissingKey, SigningKey, SigningKeys};
 
-/// How often the files are looked at.
+/// File polling interval.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The file of a Secret that holds the key.
 const KEY_FILE_NAME: &str = "private.key";
 
-/// How each file was when it was read; `None`: it was not there.
+/// The state of each file when it was last read. `None` if it did not exist.
 type Stamps = HashMap<PathBuf, Option<FileStamp>>;
 type CatalogWatch = watch::Receiver<Option<Arc<Catalog>>>;
 
-/// Follows the keys that the catalog names, with the Secrets as directories of `secrets`. A file that cannot be used is logged;
-/// the last good content of that selector goes on signing.
+/// Watches the keys named in the catalog. Each Secret is a subdirectory of `secrets`. An unusable
+/// file is logged, and the selector's last good key keeps signing.
 pub async fn watch_keys(
     secrets: PathBuf,
     catalog: CatalogWatch,
@@ -57,12 +57,13 @@ pub async fn watch_keys(
 
 struct KeyFiles {
     secrets: PathBuf,
-    /// What was declared and how each file was when they were read.
+    /// The DKIM config and file states at the last reload.
     seen: Option<(Vec<DkimSettings>, Stamps)>,
-    /// The last content of each file that could be used. It is read again for each change, so a key is wiped with its file's next
-    /// good content, or when no resource names it any more.
+    /// The last usable key from each file. A key is wiped when its file next has valid content, or
+    /// when no resource references it.
     last_good: HashMap<PathBuf, PrivateKey>,
-    /// Files that the system did not let us read: it may have been short of something, and no file shows when that is over.
+    /// Files that failed with an I/O error. They are retried because the cause may be transient,
+    /// with no change to the file.
     unreadable: Vec<PathBuf>,
 }
 
@@ -104,7 +105,7 @@ impl KeyFiles {
         }
     }
 
-    /// The keys, if anything changed.
+    /// Reloads and returns the keys if anything changed.
     fn read(mut self, catalog: &Catalog) -> (KeyFiles, Option<SigningKeys>) {
         let named = catalog.dkim().iter().flat_map(|dkim| &dkim.keys);
         let stamps: Stamps = named
@@ -185,7 +186,8 @@ spec:
   outbound: {networks: [10.0.0.0/8], dkim: {mode: Imported, keys: [{selector: s, secretName: shop}]}}
 ";
 
-    /// After a moment without file descriptors a domain's mail went out unsigned until somebody touched the file.
+    /// Temporary file descriptor exhaustion must not leave a domain's mail unsigned until the file
+    /// changes.
     #[test]
     fn unreadable_key_is_retried_while_last_good_key_signs() {
         let dir = tempfile::tempdir().unwrap();
@@ -208,7 +210,7 @@ spec:
         let (files, keys) = files.read(&catalog);
         assert_eq!(signing(keys), None, "nothing changed");
 
-        // Nobody can read a directory as a file.
+        // Reading a directory as a file always fails.
         std::fs::remove_file(&path).unwrap();
         std::fs::create_dir(&path).unwrap();
         let (files, keys) = files.read(&catalog);
@@ -216,7 +218,7 @@ spec:
         let (mut files, keys) = files.read(&catalog);
         assert_eq!(signing(keys), None, "it cannot be read yet");
 
-        // It can be, and looks as at the last look.
+        // The file is readable again, with the same stamp as at the last poll.
         std::fs::remove_dir(&path).unwrap();
         std::fs::write(&path, pem.serialize_pem()).unwrap();
         let stamps = HashMap::from([(path.clone(), FileStamp::from_path(&path))]);

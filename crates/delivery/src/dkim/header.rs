@@ -1,4 +1,4 @@
-//! Header blocks: the fields that are signed, in their relaxed form, and the domain of From.
+//! Header parsing for DKIM: selects and canonicalizes the signed fields, and finds the From domain.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use mail::limits::HEADER_BYTES_MAX;
 use super::unsigned::Reason;
 use crate::header_edit::HeaderEdit;
 
-/// Fields that are signed with one more instance than there is (RFC 6376 section 8.15): whoever adds one later breaks the
-/// signature, and no reader can be shown another From or Subject than was signed.
+/// Fields that are oversigned, that is, listed once more than they occur (RFC 6376 section 8.15).
+/// Adding one later breaks the signature, so a reader cannot be shown a different From or Subject.
 const OVERSIGNED: [&str; 10] = [
     "From",
     "To",
@@ -24,12 +24,12 @@ const OVERSIGNED: [&str; 10] = [
     "Content-Type",
     "Content-Transfer-Encoding",
 ];
-/// Fields that are oversigned when they are there. A relay that finds none adds them (RFC 6409 section 8, and Postfix does so
-/// to mail that it takes from others): signed as absent, they would break the signature of mail that nobody changed.
+/// Fields that are oversigned only if present. Relays add them when missing (RFC 6409 section 8;
+/// Postfix also does so for relayed mail), which would break a signature over their absence.
 const OVERSIGNED_IF_PRESENT: [&str; 2] = ["Date", "Message-ID"];
-/// Fields that are signed as often as they are there: mailing lists add them, and may (RFC 6376 section 5.4.1; RFC 8058
-/// section 4 wants the two for unsubscribing signed). Feedback loops ignore the last three unless
-/// they are signed.
+/// Fields that are signed but not oversigned, because mailing lists may add them (RFC 6376 section
+/// 5.4.1). RFC 8058 section 4 requires signing the two unsubscribe fields. Feedback loops ignore
+/// the last three unless they are signed.
 const SIGNED: [&str; 12] = [
     "Sender",
     "List-Id",
@@ -44,10 +44,11 @@ const SIGNED: [&str; 12] = [
     "CFBL-Address",
     "CFBL-Feedback-ID",
 ];
-/// Instances of one field that are signed: a message with more is no mail that a person wrote, and goes unsigned.
+/// Maximum instances of one signed field. A message with more is not ordinary mail and is sent
+/// unsigned.
 const INSTANCES_MAX: usize = 32;
 
-/// The block is no header block that a verifier would read as we do.
+/// The header is malformed, so a verifier might parse it differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Malformed;
 
@@ -55,11 +56,11 @@ pub(super) struct Malformed;
 #[derive(Clone, Debug)]
 pub(crate) struct Header {
     block: Bytes,
-    /// Name, and value with its line ends: positions in `block`.
+    /// Ranges in `block` of each field's name and value, including line endings.
     fields: Vec<(std::ops::Range<usize>, std::ops::Range<usize>)>,
 }
 
-/// Finds the end of the header block in pieces of a message.
+/// Finds the end of the header in a chunked message.
 #[derive(Debug, Default)]
 pub(super) struct HeaderScanner {
     buffer: BytesMut,
@@ -67,9 +68,9 @@ pub(super) struct HeaderScanner {
 }
 
 impl HeaderScanner {
-    /// Takes the next piece; the header block, and what came of the body.
+    /// Adds a chunk. Once the header is complete, returns it and the start of the body.
     pub(super) fn push(&mut self, piece: Bytes) -> Option<Result<(Header, Bytes), Malformed>> {
-        // The common case: all of it in the first piece, which need not be copied.
+        // Fast path: the whole header is in the first chunk, so no copy is needed.
         if self.buffer.is_empty()
             && let Some(at) = memchr::memmem::find(&piece, b"\r\n\r\n")
         {
@@ -80,14 +81,15 @@ impl HeaderScanner {
         let found = memchr::memmem::find(&self.buffer[from..], b"\r\n\r\n");
         let Some(at) = found.map(|at| from + at + 2) else {
             self.scanned_len = self.buffer.len();
-            // The edge lets no larger one in, but the trace field is its own.
+            // The edge node enforces the header limit but then adds a trace field, so allow some
+            // slack.
             return (self.scanned_len > 2 * HEADER_BYTES_MAX).then_some(Err(Malformed));
         };
         Some(split(std::mem::take(&mut self.buffer).freeze(), at))
     }
 }
 
-/// The header block ends at `at`, where its empty line begins.
+/// Splits a message into header and body. `at` is the start of the empty line.
 fn split(mut message: Bytes, at: usize) -> Result<(Header, Bytes), Malformed> {
     let rest = message.split_off(at).slice(2..);
     Header::parse(message).map(|header| (header, rest))
@@ -111,12 +113,12 @@ impl Header {
         Ok(Header { block, fields })
     }
 
-    /// As it stands, without its empty line.
+    /// Returns the raw header, without the empty line.
     pub(crate) fn block(&self) -> &[u8] {
         &self.block
     }
 
-    /// The header as a next hop gets it.
+    /// Returns the header with a next hop's edit applied.
     pub(super) fn edited(&self, edit: &HeaderEdit) -> Option<Cow<'_, Header>> {
         if !edit.is_needed() {
             return Some(Cow::Borrowed(self));
@@ -138,15 +140,16 @@ impl Header {
         &self.block[self.fields[field].1.clone()]
     }
 
-    /// Positions of the fields of a name, from the last one up, as signatures count them (RFC 6376 section 5.4.2).
+    /// Returns the indexes of the fields with this name, bottom-up as DKIM requires (RFC 6376
+    /// section 5.4.2).
     fn instances(&self, name: &str) -> Vec<usize> {
         let all = (0..self.fields.len()).rev();
         all.filter(|at| self.name(*at).eq_ignore_ascii_case(name.as_bytes()))
             .collect()
     }
 
-    /// The domain that answers for the message, as A-labels: that of all addresses in its one From, or else the one among them that
-    /// Sender names (RFC 5322 section 3.6.2).
+    /// Returns the author domain as A-labels: the domain of all addresses in the single From field
+    /// or, if they differ, the one selected by Sender (RFC 5322 section 3.6.2).
     pub(crate) fn author_domain(&self) -> Result<String, Reason> {
         let [field] = self.instances("From")[..] else {
             return Err(Reason::NoAuthor);
@@ -169,8 +172,9 @@ impl Header {
         all.pop().ok_or(Reason::NoAuthor)
     }
 
-    /// What `h=` lists, and the fields in that order, in their relaxed form (RFC 6376 section 3.4.2), without those that are `rewritten` on
-    /// their way. `further` are signed like [`SIGNED`]. `None`: too many.
+    /// Returns the `h=` list and the corresponding fields in relaxed form (RFC 6376 section 3.4.2).
+    /// Omits `rewritten` fields, and signs `further` ones like [`SIGNED`]. Returns `None` if a
+    /// field has too many instances.
     pub(super) fn signed_fields(
         &self,
         further: &[Arc<str>],
@@ -203,7 +207,7 @@ impl Header {
     }
 }
 
-/// Behind the line end that no white space follows.
+/// Returns the offset just past the field at `start`, including continuation lines.
 fn field_end(block: &[u8], start: usize) -> usize {
     for at in memchr::memchr_iter(b'\n', &block[start..]) {
         let next = start + at + 1;
@@ -214,7 +218,7 @@ fn field_end(block: &[u8], start: usize) -> usize {
     block.len()
 }
 
-/// Unfolded, with single spaces, and with nothing at the ends.
+/// Appends a field in relaxed form: unfolded, with whitespace collapsed and trimmed.
 fn append_relaxed(name: &str, value: &[u8], out: &mut Vec<u8>) {
     out.extend(name.bytes().map(|byte| byte.to_ascii_lowercase()));
     out.push(b':');
@@ -289,7 +293,7 @@ mod tests {
         );
     }
 
-    /// Postfix adds both to mail without them, and the signature must still hold there.
+    /// Postfix adds both fields if they are missing, and the signature must still verify.
     #[test]
     fn missing_date_and_message_id_are_not_oversigned() {
         let count = |text: &str, name: &str| {

@@ -1,4 +1,4 @@
-//! Whose mail is signed with what. Where the keys come from is another's business.
+//! DKIM signing keys by tenant and domain. Loading them is up to the caller.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -8,10 +8,11 @@ use keys::{KeyAlgorithm, KeyError, PrivateKey};
 use mail_auth::common::crypto::{DkimKey, Ed25519Key, RsaKey, Sha256};
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
-/// Keys of one domain: what a RelayDomain may name (4), or the made ones of both algorithms, twice while they change.
+/// Maximum keys per domain: four named by a RelayDomain, or generated keys for both algorithms,
+/// doubled during rotation.
 const KEYS_MAX: usize = 4;
 
-/// A way of signing.
+/// A DKIM signing algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Algorithm {
     /// rsa-sha256 (RFC 6376, RFC 8301), 2048 to 8192 bits.
@@ -29,7 +30,7 @@ impl fmt::Display for Algorithm {
     }
 }
 
-/// A private key with the name under which its public one is found.
+/// A DKIM private key and its selector.
 pub struct SigningKey {
     /// The record is at `<selector>._domainkey.<domain>`.
     pub selector: String,
@@ -37,22 +38,22 @@ pub struct SigningKey {
 }
 
 impl SigningKey {
-    /// Of what a file or a Secret holds.
+    /// Parses a PEM private key.
     ///
     /// # Errors
-    /// It holds no private key, or one with which DKIM cannot sign.
+    /// The input has no private key, or the key is unsuitable for DKIM.
     pub fn from_pem(selector: impl Into<String>, pem: &[u8]) -> Result<SigningKey, KeyError> {
         SigningKey::new(selector, &keys::private_key(pem)?)
     }
 
-    /// Of a private key.
+    /// Creates a signing key from a private key.
     ///
     /// # Errors
-    /// DKIM cannot sign with it.
+    /// The key is unsuitable for DKIM.
     pub fn new(selector: impl Into<String>, private: &PrivateKey) -> Result<SigningKey, KeyError> {
         private.check_for_dkim()?;
         let der = private.pkcs8();
-        // What the library says of a key is not passed on.
+        // The library's error details about the key are deliberately dropped.
         let key = match private.kind() {
             KeyAlgorithm::Ed25519 => {
                 Ed25519Key::from_pkcs8_maybe_unchecked_der(der).map(DkimKey::Ed25519)
@@ -68,7 +69,7 @@ impl SigningKey {
         })
     }
 
-    /// How it signs.
+    /// Returns the key's algorithm.
     pub fn algorithm(&self) -> Algorithm {
         match self.key {
             DkimKey::Rsa(_) => Algorithm::Rsa,
@@ -81,20 +82,20 @@ impl SigningKey {
     }
 }
 
-/// Without the key.
+/// Omits the private key.
 impl fmt::Debug for SigningKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({})", self.selector, self.algorithm())
     }
 }
 
-/// What happens to mail that should be signed while no key can (`outbound.dkim.onMissingKey`).
+/// What to do with mail that should be signed when no key is usable (`outbound.dkim.onMissingKey`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum MissingKey {
-    /// It goes unsigned.
+    /// Send the message unsigned.
     #[default]
     SendUnsigned,
-    /// It waits.
+    /// Defer the message.
     Defer,
 }
 
@@ -106,41 +107,42 @@ pub(super) struct DomainKeys {
     pub(super) sign_headers: Arc<[Arc<str>]>,
 }
 
-/// The domains whose mail is signed, each of one tenant, with their keys. One who feeds it makes a new one for each change
-/// and sends it over the channel that [`crate::run`] was given.
+/// The signing keys of all tenants' domains. On each change, the provider sends a new set over the
+/// channel passed to [`crate::run`].
 #[derive(Debug, Default)]
 pub struct SigningKeys {
     domains: HashMap<String, HashMap<String, DomainKeys>>,
 }
 
 impl SigningKeys {
-    /// Mail of this tenant from this domain (lower-case A-labels) is to be signed; with which keys is said by
+    /// Enables signing for a tenant's domain (lower-case A-labels). Add keys with
     /// [`SigningKeys::add`].
     pub fn add_domain(&mut self, tenant: &str, domain: &str, missing: MissingKey) {
         let domains = self.domains.entry(tenant.into()).or_default();
         domains.entry(domain.into()).or_default().missing = missing;
     }
 
-    /// The domain's signatures cover these header fields beside the usual ones.
+    /// Sets additional header fields to sign for a domain.
     pub fn sign_headers(&mut self, tenant: &str, domain: &str, names: Arc<[Arc<str>]>) {
         let domains = self.domains.entry(tenant.into()).or_default();
         domains.entry(domain.into()).or_default().sign_headers = names;
     }
 
-    /// This key signs; false: the domain has as many as it may.
+    /// Adds a key. Returns `false` if the domain already has the maximum.
     pub fn add(&mut self, tenant: &str, domain: &str, key: SigningKey) -> bool {
         let domains = self.domains.entry(tenant.into()).or_default();
         let keys = &mut domains.entry(domain.into()).or_default().signing;
         let room = keys.len() < KEYS_MAX;
         if room {
             keys.push(key);
-            // The more widely known algorithm first: some verifiers look at one signature only.
+            // Put the more widely supported algorithm first, because some verifiers check only one
+            // signature.
             keys.sort_by_key(|key| (key.algorithm(), key.selector.clone()));
         }
         room
     }
 
-    /// No mail is to be signed.
+    /// Returns whether no domain has signing enabled.
     pub fn is_empty(&self) -> bool {
         self.domains.is_empty()
     }
@@ -159,7 +161,7 @@ impl SigningKeys {
         self.domains.get(tenant)?.get(domain)
     }
 
-    /// The keys that any tenant has for a domain, with that tenant.
+    /// Returns each tenant's keys for a domain.
     pub(super) fn for_domain_all_tenants(
         &self,
         domain: &str,

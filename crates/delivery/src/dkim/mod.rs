@@ -47,17 +47,17 @@ use header::Header;
 use reading::MessageReader;
 use unsigned::Reason;
 
-/// Messages whose signatures are looked after before those that nobody holds any more are swept out.
+/// Minimum table size at which unreferenced signatures are removed.
 const SWEEP_THRESHOLD: usize = 1024;
 
-/// The signatures of the messages in hand.
+/// Creates and caches the DKIM signatures of leased messages.
 #[derive(Debug)]
 pub(crate) struct Signatures {
     keys: watch::Receiver<Arc<SigningKeys>>,
     held: Mutex<SignatureTable>,
 }
 
-/// The items keep their message's signature; here it is only found.
+/// Weak references to signatures. The leased items own them.
 #[derive(Debug, Default)]
 struct SignatureTable {
     messages: HashMap<SignatureScope, Weak<Signature>>,
@@ -72,7 +72,7 @@ impl Signatures {
         }
     }
 
-    /// The place for a message's signature: the same for all its items in hand that have the same owner.
+    /// Returns the signature slot shared by a message's leased items that have the same owner.
     pub(crate) fn slot_for(&self, message: Ulid, handout: &v1::Handout) -> Arc<Signature> {
         let scope = SignatureScope::for_handout(message, handout);
         let mut held = self.held();
@@ -88,10 +88,10 @@ impl Signatures {
         fresh
     }
 
-    /// The signature for an item's message after `edit`, without the fields that are `rewritten`.
+    /// Signs an item's message after applying `edit`, omitting the `rewritten` fields.
     ///
     /// # Errors
-    /// The body cannot be read now, for people.
+    /// The body is currently unreadable.
     pub(crate) async fn sign(
         &self,
         queue: &QueueClient,
@@ -111,15 +111,15 @@ impl Signatures {
     }
 
     fn held(&self) -> MutexGuard<'_, SignatureTable> {
-        // Each change is one call that does not panic half way.
+        // Ignore poisoning: no update can panic halfway.
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The message's header as it came. `None`: it is malformed.
+/// Reads a message's original header. Returns `None` if it is malformed.
 ///
 /// # Errors
-/// The body cannot be read now, for people.
+/// The body is currently unreadable.
 pub(crate) async fn read_header(
     queue: &QueueClient,
     work: &DeliveryItem,
@@ -138,7 +138,8 @@ async fn sign_message(
     rewritten: &RewrittenFields,
 ) -> Result<SigningResult, String> {
     let metadata = work.handout.message.as_ref();
-    // Anybody may write the tenant's domain into From of a message to one of its inbound domains. A report was written by the queue.
+    // Sign only authorized submissions and the queue's own DSNs. Anyone can put the tenant's domain
+    // in From of an inbound message.
     let Some(metadata) = metadata.filter(|m| m.has_principal || m.is_report) else {
         return Ok(SigningResult::default());
     };
@@ -146,7 +147,7 @@ async fn sign_message(
         unsigned::report_unsigned(work, reason, domain);
         Ok(SigningResult::default())
     };
-    // What is no header block is sent on as it is; nobody could verify a signature over it.
+    // A malformed header is sent unchanged and unsigned, since no signature over it would verify.
     let Some(message) = MessageReader::begin(queue, work, &MessageForm::Whole).await? else {
         return unsigned(Reason::Header, "");
     };
@@ -224,7 +225,7 @@ async fn sign_message(
     })
 }
 
-/// No key can sign: the message goes without, or waits.
+/// Handles a domain with no usable key: the message is sent unsigned or deferred.
 fn handle_missing_key(work: &DeliveryItem, domain: &str, keys: &keys::DomainKeys) -> SigningResult {
     let must_wait = keys.missing == MissingKey::Defer;
     metrics::counter!("postroad_signatures_missing_total").increment(1);
@@ -238,8 +239,9 @@ fn handle_missing_key(work: &DeliveryItem, domain: &str, keys: &keys::DomainKeys
     }
 }
 
-/// The domain that answers for the message, and its keys. For a domain that a wildcard covers it is the one above it, which has the
-/// records; where the wildcard has no keys yet, that domain's own sign.
+/// Returns the signing domain and keys for an author domain. Under a wildcard, the signing domain
+/// is the wildcard's parent, which has the DNS records. The parent's own keys are used until the
+/// wildcard has some.
 fn keys_for_author<'k>(
     catalog: &Catalog,
     author: &str,
@@ -255,7 +257,7 @@ fn keys_for_author<'k>(
     }
     let wildcard = match catalog.outbound_declaration(author) {
         Some(declared) => declared.to_owned(),
-        // Mail that waits for what is declared no more.
+        // The wildcard may have been removed while the message was queued.
         None => resource::wildcards_of(author).find(|one| usable(one, author).is_some())?,
     };
     let found = usable(&wildcard, author)?;
@@ -265,11 +267,11 @@ fn keys_for_author<'k>(
     Some((above.to_owned(), found))
 }
 
-/// The keys for a report: those of its author's domain, or of the nearest one above it that has any. The keys of a wildcard are published at
-/// the domain above it.
+/// Returns the signing domain and keys for a DSN: the author's domain, or the nearest ancestor with
+/// keys. A wildcard's keys are published at its parent.
 ///
-/// Only the keys of that domain's owner count, which is another tenant only for the relay's own name. Without a key a report leaves
-/// unsigned: late, it is of no use.
+/// Only the domain owner's keys are used. The owner is another tenant only for the relay's own
+/// name. Without a key the DSN is sent unsigned, because a late one is useless.
 fn keys_for_dsn<'k>(
     catalog: &Catalog,
     author: &str,

@@ -1,4 +1,5 @@
-//! A message that is read to be signed: its header block first, which says whose it is, and then the rest.
+//! Reads a message for signing: first the header, which determines the signing domain, then the
+//! body.
 
 use bytes::Bytes;
 use mime::{ContentScan, NextHopSupport};
@@ -10,16 +11,16 @@ use crate::attempt::DeliveryItem;
 use crate::body::Body;
 use crate::form::{self, ConversionStats, MessageForm};
 
-/// The header block is read.
+/// A message whose header has been read.
 pub(super) struct MessageReader {
     message: Body,
     pub(super) header: Header,
-    /// What came of the body with it.
+    /// The start of the body, read along with the header.
     rest: Bytes,
     last: bool,
 }
 
-/// All of it is read.
+/// A fully read message with its body hash.
 pub(super) struct HashedMessage {
     pub(super) header: Header,
     pub(super) hash: BodyHash,
@@ -27,7 +28,8 @@ pub(super) struct HashedMessage {
 }
 
 impl MessageReader {
-    /// Reads the header block of a message in this form. `None`: it has none that a verifier would read as we do.
+    /// Reads the header of a message in the given form. Returns `None` if it is missing or
+    /// malformed.
     pub(super) async fn begin(
         queue: &QueueClient,
         work: &DeliveryItem,
@@ -55,7 +57,7 @@ impl MessageReader {
         Ok(None)
     }
 
-    /// Reads the message as every next hop takes it: converted, if it may be.
+    /// Reads the message in a form that every next hop accepts, converting it if allowed.
     pub(super) async fn converted(
         queue: &QueueClient,
         work: &DeliveryItem,
@@ -70,7 +72,8 @@ impl MessageReader {
         }
     }
 
-    /// Reads the rest. `None`: it has to be converted first, and is not read further. What somebody else signed stays as it is.
+    /// Reads and hashes the body. Stops and returns `None` if the message needs conversion first.
+    /// Already signed messages are never converted.
     pub(super) async fn finish(
         self,
         queue: &QueueClient,
@@ -81,7 +84,8 @@ impl MessageReader {
         self.read(queue, work, look).await
     }
 
-    /// `look`: stops where it finds something.
+    /// Reads and hashes the body. Returns `None` as soon as `look` finds content that needs
+    /// conversion.
     async fn read(
         mut self,
         queue: &QueueClient,
@@ -109,7 +113,7 @@ impl MessageReader {
             }
             (bytes, self.last) = self.message.next(queue, work).await?;
         }
-        // A body that is damaged gets no signature, and is not sent either.
+        // A corrupt body is neither signed nor sent.
         self.message.check(work)?;
         Ok(Some(HashedMessage {
             header: self.header,

@@ -39,7 +39,8 @@ impl BodyHash {
     }
 }
 
-/// What is signed: the fields of `h=`, then the signature's own field without a signature (RFC 6376 section 3.7).
+/// The data to sign: the fields in `h=`, then the DKIM-Signature field without its signature
+/// (RFC 6376 section 3.7).
 struct SigningInput<'a> {
     fields: &'a [u8],
     signature: &'a Signature,
@@ -52,8 +53,8 @@ impl Writable for SigningInput<'_> {
     }
 }
 
-/// One field for each key, over the header fields `names` whose relaxed form is `text`. A key that fails is logged; the others
-/// sign.
+/// Builds one DKIM-Signature field per key, over the header fields `names` with relaxed form
+/// `text`. A key that fails is logged and skipped.
 pub(super) fn fields(
     domain: &str,
     keys: &[SigningKey],

@@ -1,4 +1,4 @@
-//! Signatures over messages, without a node.
+//! Unit tests for DKIM signing.
 
 use bytes::Bytes;
 use rcgen::{KeyPair, PKCS_ED25519, PKCS_RSA_SHA256};
@@ -43,7 +43,7 @@ fn items_of_a_message_share_a_signature_while_referenced() {
     let old = Arc::downgrade(&first);
     drop(first);
     assert_eq!(old.strong_count(), 0);
-    // What nobody holds takes no room for ever.
+    // Unreferenced signatures are eventually removed.
     for n in 0..10 * SWEEP_THRESHOLD as u128 {
         drop(signatures.slot_for(id(n), &ours));
     }

@@ -1,21 +1,21 @@
-//! Why mail leaves without a signature that somebody may expect.
+//! Reports why a message is sent without an expected DKIM signature.
 
 use std::fmt;
 
 use crate::attempt::DeliveryItem;
 
-/// What kept a message from being signed.
+/// Why a message was not signed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// Nobody could verify a signature over such a header block.
+    /// The header is malformed, so no signature would verify.
     Header,
-    /// There is not one From with addresses.
+    /// The message does not have exactly one From field with addresses.
     NoAuthor,
     /// The addresses in From have different domains, and Sender does not choose one.
     SeveralAuthors,
     /// The tenant has no DKIM for the domain.
     OtherDomain,
-    /// It has, and no key can sign.
+    /// DKIM is configured for the domain, but no key is usable.
     NoKey,
 }
 
@@ -48,8 +48,8 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Counts and logs it, at the first attempt only: a message that is tried again has the same reason. Mail of strangers is not ours to
-/// sign, and a report leaves as it can.
+/// Counts and logs an unsigned message, on the first attempt only. Unauthenticated mail and DSNs
+/// are not reported.
 pub(super) fn report_unsigned(work: &DeliveryItem, reason: Reason, domain: &str) {
     let message = work.handout.message.as_ref();
     let is_ours = message.is_some_and(|message| message.has_principal);

@@ -1,5 +1,5 @@
-//! Reads the names and addresses of a From field, however it is written, and writes them in the
-//! syntax of RFC 5322 section 3.4.
+//! Leniently parses the names and addresses in a From field, and formats them per RFC 5322 section
+//! 3.4.
 
 use mail::{Mailbox, author};
 
@@ -71,8 +71,8 @@ fn entries(value: &[u8]) -> Vec<&[u8]> {
     all
 }
 
-/// The name as it is shown: what precedes the brackets, or else a comment as in
-/// `root (Cron Daemon)`, or else the words that are no address.
+/// Extracts the display name: the text before the angle brackets, or a comment as in `root (Cron
+/// Daemon)`, or the words that are not an address.
 fn display_name(entry: &[u8]) -> Vec<u8> {
     let before = memchr::memrchr(b'<', entry).map(|at| entry[..at].trim_ascii());
     let comment = memchr::memchr(b'(', entry).zip(memchr::memrchr(b')', entry));

@@ -18,22 +18,23 @@ use super::Url;
 use super::proxy::{InvalidProxy, Proxies, Proxy};
 use crate::io_error::cause;
 
-/// How long it may take to connect to one address: the next one may do better.
+/// Connect timeout per address, after which the next address is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a proxy may take to answer CONNECT, which includes its own lookup and connection.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(8);
-/// Addresses of a host that are tried: providers have several, and each may cost a timeout.
+/// Maximum addresses tried per host. Each may cost a timeout.
 const ADDRESSES_MAX: usize = 4;
-/// Bytes of the header of a response to CONNECT. Proxies send a few hundred.
+/// Maximum header size of a CONNECT response. Proxies send a few hundred bytes.
 const HEADER_BYTES_MAX: usize = 16 * 1024;
 
-/// Why there is no connection.
+/// Why a connection could not be established.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
     /// The name does not resolve. The text is the resolver's.
     #[error("{0}")]
     Lookup(String),
-    /// The name does not resolve, and only the administrator's names are left to the proxy.
+    /// A tenant's host name does not resolve. Only an administrator's names may be resolved by the
+    /// proxy.
     #[error("{0}; only an administrator's resource may leave name resolution to the proxy")]
     TenantLookup(String),
     /// There is no address to connect to.
@@ -42,7 +43,7 @@ pub enum DialError {
     /// The connection was refused, or broke.
     #[error("cannot connect: {}", cause(.0))]
     Io(#[from] io::Error),
-    /// The peer is silent.
+    /// The connection timed out.
     #[error("cannot connect: no answer")]
     Timeout,
     /// The variable that applies to the URL is invalid.
@@ -65,7 +66,7 @@ pub enum DialError {
 /// A connection for one URL. For HTTPS, the TLS handshake comes next.
 #[derive(Debug)]
 pub struct DialedConnection {
-    /// Leads to the host, or with `forwarding` to the proxy.
+    /// The connection to the host, or to the proxy if `forwarding` is set.
     pub socket: TcpStream,
     /// Only for plain HTTP. Must be applied to each request.
     pub forwarding: Option<Forwarding>,
@@ -190,7 +191,7 @@ async fn lookup(url: &Url, resolver: &Resolver) -> Result<Vec<IpAddr>, DialError
     }
 }
 
-/// Connects to the first of the addresses that answers.
+/// Connects to the first reachable address.
 async fn connect_any(addresses: &[IpAddr], port: u16) -> Result<TcpStream, DialError> {
     let mut error = DialError::NoAddress;
     for ip in addresses.iter().take(ADDRESSES_MAX) {

@@ -1,4 +1,4 @@
-//! The dialer against a scripted proxy on loopback, which connects to nothing.
+//! Tests the dialer against a scripted loopback proxy that makes no onward connections.
 
 use std::sync::{Arc, Mutex};
 
@@ -19,7 +19,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// The proxy gives this response to every request.
+    /// Starts a proxy that sends `response` to every request.
     async fn new(response: &str) -> Fixture {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let proxy = format!("http://ann:hunter2@{}", listener.local_addr().unwrap());

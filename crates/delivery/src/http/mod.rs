@@ -16,7 +16,7 @@ pub use dial::{DialError, DialedConnection, Dialer, Forwarding};
 pub use proxy::{InvalidProxy, Proxies};
 pub use url::Url;
 
-/// Does the TLS handshake for the URL's host name.
+/// Performs the TLS handshake, verifying the URL's host name.
 pub async fn tls_handshake(
     tls: &TlsConnector,
     url: &Url,

@@ -21,9 +21,9 @@ pub struct InvalidProxy {
 /// An HTTP proxy.
 #[derive(Clone, Debug)]
 pub(super) struct Proxy {
-    /// The variable that names it.
+    /// The environment variable that configured this proxy.
     pub(super) variable: &'static str,
-    /// Without the credentials.
+    /// The proxy's URL, without credentials.
     pub(super) url: Url,
     /// The value of `Proxy-Authorization`, marked as sensitive.
     pub(super) authorization: Option<HeaderValue>,

@@ -11,16 +11,16 @@ const HTTPS_PORT: u16 = 443;
 const HTTP_PORT: u16 = 80;
 const NOT_HTTPS: &str = "it does not begin with https://";
 
-/// A URL that may be used, if its host may be reached.
+/// A parsed HTTP or HTTPS URL. Whether its host may be contacted is checked separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Url {
-    /// The scheme is `https`.
+    /// Whether the scheme is `https`.
     pub secure: bool,
     /// A name, or an address without brackets.
     pub host: String,
     /// The port, given or implied.
     pub port: u16,
-    /// For the field Host.
+    /// The value of the Host header field.
     pub authority: String,
     /// The path with the query.
     pub path: String,
@@ -30,13 +30,13 @@ impl Url {
     /// Parses an HTTPS URL.
     ///
     /// # Errors
-    /// Why it cannot be used, for people. The URL is not quoted: it may hold a password.
+    /// A description of the problem. It never quotes the URL, which may contain a password.
     pub fn parse(text: &str) -> Result<Url, &'static str> {
         let url = Url::parse_allowing_http(text)?;
         url.secure.then_some(url).ok_or(NOT_HTTPS)
     }
 
-    /// Like [`Url::parse`], but also takes plain HTTP.
+    /// Like [`Url::parse`], but also accepts plain HTTP.
     pub fn parse_allowing_http(text: &str) -> Result<Url, &'static str> {
         let uri: Uri = text.parse().map_err(|_| "it is no URL")?;
         let secure = uri.scheme() == Some(&Scheme::HTTPS);
@@ -70,7 +70,7 @@ impl Url {
         })
     }
 
-    /// Its host, where that is an address.
+    /// Returns the host if it is an IP address.
     pub fn address(&self) -> Option<IpAddr> {
         self.host.parse().ok()
     }

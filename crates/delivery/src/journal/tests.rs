@@ -1,4 +1,4 @@
-//! What a restart reads of a journal: whole, cut anywhere, damaged, or nothing but zeros.
+//! Tests replaying journals that are intact, truncated, corrupt or zero-filled.
 
 use super::*;
 use proptest::prelude::*;
@@ -84,7 +84,7 @@ fn zero_filled_file_is_treated_as_empty() {
     let (journal, replay) = Journal::open(dir.path()).expect("opens");
     assert_eq!(replay.past_dot, [request(1, "lost")]);
     drop(journal);
-    // Whose these are nobody knows.
+    // A file that is not entirely zeros is rejected.
     let mut others = [0u8; 5000];
     others[4999] = 1;
     std::fs::write(&path, others).expect("written");
@@ -132,7 +132,7 @@ fn compaction_bounds_file_size() {
     assert_eq!(replay.past_dot, [request(u32::MAX, "stays")]);
 }
 
-/// What one step writes.
+/// One journal operation.
 #[derive(Clone, Debug)]
 enum Step {
     Dot(u32),
@@ -150,8 +150,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// A process killed in the middle of a write leaves a file that ends anywhere: what is read is the state after
-    /// some number of whole steps.
+    /// A crash mid-write can truncate the file anywhere. Replay must yield the state after some
+    /// number of complete steps.
     #[test]
     fn a_file_cut_anywhere_is_a_valid_prefix(steps in steps(), cut in 0.0..=1.0f64) {
         let dir = tempfile::tempdir().expect("a directory");
@@ -177,7 +177,7 @@ proptest! {
         }
     }
 
-    /// A flipped bit is found by the CRC and ends the reading there.
+    /// The CRC detects a flipped bit, and replay stops there.
     #[test]
     fn replay_stops_at_corrupt_record(count in 1u32..10, at in 0.0..1.0f64, bit in 0..8u8) {
         let mut bytes = Vec::new();

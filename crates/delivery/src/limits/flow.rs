@@ -1,5 +1,6 @@
-//! How much of a tenant's mail for one provider a node keeps in hand. The rest waits in the queue: its lanes are *parked* there, and
-//! woken in turn when there is room. So a slow provider never fills the node, and no mail travels back and forth while it waits.
+//! Bounds how much of a tenant's mail for one provider (a flow) a node keeps leased. The rest stays
+//! in the queue, where its lanes are *parked* and then woken in turn as room frees up. So a slow
+//! provider never fills the node, and waiting mail does not bounce between node and queue.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,30 +13,34 @@ use tokio::sync::Notify;
 
 use crate::mutex::lock;
 
-/// Seats of the hand. An item takes one, and a large one as many as its part of the hand's octets.
+/// Total seats (units of leased-item capacity). An item takes one, plus more in proportion to its
+/// size.
 const SEATS: usize = LEASED_ITEMS_MAX as usize;
 const SEAT_BYTES: usize = LEASED_BYTES_MAX as usize / SEATS;
-/// A flow gets more seats while it has less than this part of the free ones, as with the queue's credit.
+/// A flow may grow while it holds fewer than the free seats divided by this, like the queue's
+/// credit.
 const FREE_SEATS_DIVISOR: usize = 4;
-/// Items that a flow may always have: some to send while the next ones come.
+/// Items that a flow may always lease, so that it can send while more arrive.
 const ITEMS_MIN: usize = 4;
-/// Under a rate, a node keeps what it sends in this time.
+/// Under a rate limit, a node leases as much as it can send in this time.
 const RATE_BUFFER_TIME: Duration = Duration::from_secs(10);
-/// How long woken lanes get before further ones are woken; and how long if nothing came of them.
+/// Minimum interval between lane wakes. `EMPTY_WAKE_INTERVAL` applies if the last wake brought no
+/// items.
 const WAKE_INTERVAL: Duration = Duration::from_millis(20);
 const EMPTY_WAKE_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a woken lane may fill the room before it takes its turn with the parked ones again.
+/// How long a woken lane has priority over parked ones.
 const WAKE_PRIORITY_TIME: Duration = Duration::from_secs(2);
-/// Lanes that one flow wakes at once.
+/// Maximum lanes that one flow wakes at once.
 const WAKES_MAX: usize = 1_000;
-/// Lanes that one flow remembers: some 200 octets each. Further ones wake by time.
+/// Maximum parked lanes tracked per flow, at about 200 bytes each. Further ones wake when their
+/// park expires.
 const PARKED_MAX: usize = 500_000;
 
 /// The seats that all flows of a node share.
 #[derive(Debug, Default)]
 pub(crate) struct Capacity {
     taken: AtomicUsize,
-    /// A flow with parked lanes has room.
+    /// Notified when a flow with parked lanes has room.
     pub(crate) has_room: Notify,
 }
 
@@ -46,7 +51,7 @@ struct Parked {
     woken: VecDeque<(Lane, Instant)>,
     woken_at: Option<Instant>,
     last_woken: usize,
-    /// Wakes in a row of which nothing came: other nodes had delivered that mail.
+    /// Consecutive wakes that brought no items, because other nodes had delivered them.
     empty_wakes: u32,
 }
 
@@ -57,17 +62,17 @@ pub(crate) struct Flow {
     capacity: Arc<Capacity>,
     items: AtomicUsize,
     seats: AtomicUsize,
-    /// Items that its rate allows in hand; `usize::MAX` without a rate.
+    /// Leased items allowed by the rate limit, or `usize::MAX` without one.
     rate_capacity: AtomicUsize,
-    /// Its mail has had to wait for a connection.
+    /// Whether the flow's mail has had to wait for a connection.
     is_slow: AtomicBool,
     has_parked: AtomicBool,
-    /// Items that came since the last wake, whether there was room or not.
+    /// Items offered since the last wake, whether admitted or not.
     arrivals: AtomicUsize,
     parked: Mutex<Parked>,
 }
 
-/// The place of one item that waits for a connection. It is free when this is dropped.
+/// The capacity held by one item waiting for a connection. Released on drop.
 #[derive(Debug)]
 pub(crate) struct Seat {
     pub(crate) flow: Arc<Flow>,
@@ -104,7 +109,7 @@ impl Flow {
         }
     }
 
-    /// What each of so many nodes keeps in hand under this rate.
+    /// Returns how many items each of `nodes` nodes may lease under an hourly rate.
     pub(crate) fn capacity_for_rate(per_hour: u32, nodes: u32) -> usize {
         let items = u64::from(per_hour) * RATE_BUFFER_TIME.as_secs() / 3600 / u64::from(nodes);
         (items as usize).max(ITEMS_MIN)
@@ -119,12 +124,12 @@ impl Flow {
         self.is_slow.store(true, Relaxed);
     }
 
-    /// Items in hand.
+    /// Returns the number of leased items in the flow.
     pub(crate) fn items(&self) -> usize {
         self.items.load(Relaxed)
     }
 
-    /// Items that it may have in hand now.
+    /// Returns how many items the flow may currently lease.
     fn room(&self) -> usize {
         let free = SEATS.saturating_sub(self.capacity.taken.load(Relaxed));
         let each = (self.seats.load(Relaxed) / self.items().max(1)).max(1);
@@ -132,19 +137,21 @@ impl Flow {
         room.max(ITEMS_MIN)
     }
 
-    /// Mail that flows freely is bounded by its windows alone.
+    /// Returns whether the flow is rate-limited, slow or parked. Otherwise only destination windows
+    /// bound it.
     fn is_bounded(&self) -> bool {
         self.rate_capacity.load(Relaxed) < usize::MAX
             || self.is_slow.load(Relaxed)
             || self.has_parked()
     }
 
-    /// Whether it would have more than its room without so many of its items.
+    /// Returns whether the flow would exceed its room even after removing `without` items.
     pub(crate) fn is_overfull(&self, without: usize) -> bool {
         self.is_bounded() && self.items().saturating_sub(without) > self.room() + ITEMS_MIN
     }
 
-    /// Whether one more item of a lane may come in. While others are parked, half of the room is for woken lanes and urgent mail.
+    /// Returns whether to admit another item from a lane. While lanes are parked, half the room is
+    /// reserved for woken lanes and urgent mail.
     pub(crate) fn admits(
         &self,
         (shard, destination): (u32, &str),
@@ -179,7 +186,7 @@ impl Flow {
         self.has_parked.load(Relaxed)
     }
 
-    /// Remembers a lane. Says whether none was parked before.
+    /// Records a parked lane. Returns `true` if no lane was parked before.
     pub(crate) fn park(&self, lane: &Lane) -> bool {
         let mut parked = lock(&self.parked);
         if parked.order.len() < PARKED_MAX && parked.lanes.insert(lane.clone()) {
@@ -188,7 +195,7 @@ impl Flow {
         !self.has_parked.swap(true, Relaxed)
     }
 
-    /// The lanes to wake now: those that have waited longest, of which `may` says that their mail may go.
+    /// Returns the lanes to wake now: the longest-parked ones for which `may` is true.
     pub(crate) fn wake(&self, may: impl Fn(&Lane) -> bool, now: Instant) -> Vec<Lane> {
         let (items, room) = (self.items(), self.room());
         let parked = &mut *lock(&self.parked);
@@ -206,7 +213,7 @@ impl Flow {
             true => 0,
             false => (parked.empty_wakes + 1).min(WAKES_MAX.ilog2()),
         };
-        // A lane brings one item or a whole window: as many as the last ones did.
+        // A lane may bring one item or a whole window, so estimate from the last wake.
         let each = arrivals
             .checked_div(parked.last_woken)
             .unwrap_or(WINDOW_DEFAULT as usize);
@@ -237,7 +244,7 @@ impl Flow {
         lanes
     }
 
-    /// The lanes that are chosen, whatever the room: their mail may go elsewhere now.
+    /// Wakes the matching lanes regardless of room, because their route may have changed.
     pub(crate) fn wake_matching(&self, is_chosen: impl Fn(&Lane) -> bool) -> Vec<Lane> {
         let parked = &mut *lock(&self.parked);
         let chosen: Vec<Lane> = parked.lanes.extract_if(|lane| is_chosen(lane)).collect();

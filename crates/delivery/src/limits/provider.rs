@@ -1,5 +1,5 @@
-//! A provider at this node: the next hops that are slowed down and paused together. It is a known one such as Gmail, or else one site,
-//! one list of smart hosts or one list of targets.
+//! A provider: a group of next hops that are throttled and paused together. Either a known one such
+//! as Gmail, or one MX site, smart host list or target list.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -13,14 +13,16 @@ use super::flow::{Capacity, Flow};
 use crate::mutex::lock;
 use crate::resolve::RouteKey;
 
-/// How long a destination's backlog counts after its last hand-out told it, unless its lane is parked.
+/// How long a destination's backlog, as reported in a handout, stays valid unless its lane is
+/// parked.
 const BACKLOG_TTL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(crate) struct Provider {
     /// See [`pacing::provider_name`].
     pub(crate) key: Arc<str>,
-    /// It is known or declared. There are few of those, so each has its metrics.
+    /// Whether this is a known provider or a smart host. There are few, so each has its own
+    /// metrics.
     pub(crate) is_named: bool,
     capacity: Arc<Capacity>,
     state: Mutex<ProviderState>,
@@ -28,15 +30,15 @@ pub(crate) struct Provider {
 
 #[derive(Debug, Default)]
 struct ProviderState {
-    /// By tenant; one for each class.
+    /// Flows by tenant, one per traffic class.
     flows: HashMap<Arc<str>, Vec<Arc<Flow>>>,
-    /// Messages that it took, in groups of a second.
+    /// Counts of accepted messages, in one-second buckets.
     accepted: VecDeque<(Instant, u32)>,
     /// Items that wait in the queue, by shard and destination.
     backlog: HashMap<(u32, Arc<str>), (u64, Instant)>,
 }
 
-/// The same on every node and in every version.
+/// Builds a key from `name` and a hash of `whole`. Must be stable across nodes and versions.
 fn key_with_hash(name: &str, whole: &str) -> String {
     let tag = mail::Digest::compute(whole.as_bytes());
     let tag: String = tag.0[..8]
@@ -65,7 +67,8 @@ fn server(target: &Target) -> String {
     }
 }
 
-/// Each account at a smart host has limits of its own, and so has each tenant without a login.
+/// Returns a smart host's limit key. Each account has its own limits, as does each tenant without a
+/// login.
 pub(super) fn smart_host_key(host: &SmartHost) -> String {
     key_with_hash(&host.target.host.to_string(), &account(host))
 }
@@ -100,12 +103,12 @@ impl Provider {
         }
     }
 
-    /// What people call it.
+    /// Returns the provider's display name.
     pub(crate) fn name(&self) -> &str {
         pacing::provider_name(&self.key)
     }
 
-    /// Its mail of one tenant and class.
+    /// Returns the flow for a tenant and traffic class, creating it if needed.
     pub(crate) fn flow(self: &Arc<Provider>, tenant: &str, class: &str) -> Arc<Flow> {
         let mut state = lock(&self.state);
         let mut known = state.flows.get(tenant).into_iter().flatten();
@@ -127,7 +130,7 @@ impl Provider {
         state.flows.values().flatten().cloned().collect()
     }
 
-    /// It took a message.
+    /// Records that the provider accepted a message.
     pub(crate) fn accepted(&self, now: Instant) {
         let accepted = &mut lock(&self.state).accepted;
         match accepted.back_mut() {
@@ -139,7 +142,7 @@ impl Provider {
         }
     }
 
-    /// The messages that it took within [`RATE_WINDOW`].
+    /// Returns the number of messages accepted within [`RATE_WINDOW`].
     pub(crate) fn recently_accepted(&self, now: Instant) -> u32 {
         let state = lock(&self.state);
         let groups = state.accepted.iter();
@@ -147,7 +150,7 @@ impl Provider {
         recent.map(|(_, count)| count).sum()
     }
 
-    /// The queue has so many items of a destination waiting on a shard. `ttl`: how long that is believed, if not as usual.
+    /// Records a destination's backlog on a shard. `ttl` overrides how long the figure stays valid.
     pub(crate) fn note_backlog(
         &self,
         (shard, destination): (u32, &str),
@@ -162,20 +165,20 @@ impl Provider {
         }
     }
 
-    /// The lane's next hand-outs will tell its backlog anew.
+    /// Clears a lane's backlog. Its next handouts report it again.
     pub(crate) fn forget_backlog(&self, lane: &Lane) {
         let backlog = &mut lock(&self.state).backlog;
         backlog.remove(&(lane.shard, lane.destination.clone()));
     }
 
-    /// The items that wait for it in the queue, as far as hand-outs have told.
+    /// Returns the provider's backlog in the queue, as reported by handouts.
     pub(crate) fn backlog(&self, now: Instant) -> u64 {
         let backlog = &mut lock(&self.state).backlog;
         backlog.retain(|_, (_, until)| now < *until);
         backlog.values().map(|(items, _)| items).sum()
     }
 
-    /// Forgets the flows without mail. Says whether none is left.
+    /// Removes unused flows. Returns `true` if none remain.
     pub(super) fn prune_flows(&self) -> bool {
         let flows = &mut lock(&self.state).flows;
         flows.retain(|_, of_tenant| {

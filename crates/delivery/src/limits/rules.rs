@@ -1,4 +1,4 @@
-//! The limits and pauses in force: what is declared, what people have paused, and what providers have asked for.
+//! The limits and pauses in effect: configured limits, manual pauses and provider throttles.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use resource::{Catalog, SmartHost};
 use super::provider::{Provider, smart_host_key};
 use crate::resolve::RouteKey;
 
-/// What a provider has asked for.
+/// A slowdown or pause requested by a provider.
 #[derive(Clone, Debug)]
 struct Throttle {
-    /// Its `paused_ms` is as of when it came.
+    /// The throttle as received. Its `paused_ms` is relative to the time of receipt.
     throttle: v1::Throttle,
     until: Instant,
-    /// The allocator has not confirmed it. It ends with its pause.
+    /// Whether the allocator has not confirmed this throttle. It then expires with its pause.
     is_local: bool,
 }
 
@@ -28,23 +28,23 @@ pub(crate) struct Rules {
     pub(crate) pacing: Arc<Pacing>,
     pool: Option<v1::SharedLimit>,
     tenants: Arc<HashMap<String, v1::SharedLimit>>,
-    /// Their mail for one destination may go several ways.
+    /// Tenants whose mail for one destination may take different routes.
     routed_by_sender: Arc<HashSet<Arc<str>>>,
-    /// With their ends by this node's clock.
+    /// Manual pauses, with their end times on this node's clock.
     pauses: Vec<(v1::ManualPause, Option<Instant>)>,
-    /// By the provider's key.
+    /// Throttles by provider key.
     throttles: HashMap<String, Vec<Throttle>>,
 }
 
-/// What the rules mean for one next hop.
+/// The effective limits for one next hop.
 #[derive(Debug)]
 pub(crate) struct EffectiveLimits {
     pub(crate) rules: Arc<Rules>,
     pub(crate) limits: Vec<v1::SharedLimit>,
     pub(crate) slow_start: bool,
-    /// The provider has asked for patience, and nothing begins before then.
+    /// Set if the provider is throttling. Nothing may start before this time.
     pub(crate) throttled_until: Option<Instant>,
-    /// The lowest rate.
+    /// The lowest applicable rate, in messages per hour.
     pub(crate) per_hour: Option<u32>,
     pub(crate) messages_per_connection: Option<u32>,
 }
@@ -54,12 +54,12 @@ impl EffectiveLimits {
         self.rules.revision
     }
 
-    /// Its connections need slots.
+    /// Returns whether connections need slots from the cluster-wide allocator.
     pub(crate) fn is_limited(&self) -> bool {
         !self.limits.is_empty() || self.throttled_until.is_some()
     }
 
-    /// Each message of this tenant needs a permit.
+    /// Returns whether each of a tenant's messages needs a rate-limit permit.
     pub(crate) fn is_metered(&self, tenant: &str) -> bool {
         self.per_hour.is_some()
             || self.throttled_until.is_some()
@@ -118,7 +118,7 @@ impl Rules {
         self.routed_by_sender = Arc::new(catalog.tenants_routed_by_sender());
     }
 
-    /// Takes what the allocator says. `unix_ms`: this node's wall clock.
+    /// Applies pauses and throttles from the allocator. `unix_ms` is this node's wall clock.
     pub(crate) fn apply_restrictions(&mut self, all: v1::Restrictions, now: Instant, unix_ms: u64) {
         let end = |pause: &v1::ManualPause| {
             let left = Duration::from_millis(pause.until_ms.saturating_sub(unix_ms));
@@ -173,7 +173,7 @@ impl Rules {
         self.throttles.get(key).into_iter().flatten()
     }
 
-    /// A pause has ended that is still listed.
+    /// Returns whether any listed pause has expired.
     pub(crate) fn is_stale(&self, now: Instant) -> bool {
         let mut throttles = self.throttles.values().flatten();
         let mut ends = self.pauses.iter().filter_map(|(_, end)| *end);
@@ -188,7 +188,7 @@ impl Rules {
         });
     }
 
-    /// People's pauses that are listed.
+    /// Returns the number of manual pauses.
     pub(crate) fn pauses(&self) -> usize {
         self.pauses.len()
     }
@@ -197,14 +197,15 @@ impl Rules {
         self.pauses.iter().map(|(pause, _)| pause.clone()).collect()
     }
 
-    /// Whether a limit holds for a tenant's mail to all providers together, and its rate.
+    /// Returns `Some` if a pool or tenant limit applies across all providers, with its hourly rate
+    /// if any.
     pub(crate) fn global_limit(&self, tenant: &str) -> Option<Option<u32>> {
         let mut limits = self.pool.iter().chain(self.tenant(tenant)).peekable();
         limits.peek()?;
         Some(limits.filter_map(hourly_rate).min())
     }
 
-    /// The throttles, for a new allocator.
+    /// Returns the current throttles, for sending to a new allocator.
     pub(crate) fn current_throttles(&self, now: Instant) -> Vec<v1::Throttle> {
         let left = |one: &Throttle| v1::Throttle {
             paused_ms: millis(one.until.saturating_duration_since(now)),
@@ -246,7 +247,7 @@ impl Rules {
             };
             limit(format!("provider {name}"), field, known.limits)
         }));
-        // Mail may go to any of the smart hosts, so it keeps to the limits of all.
+        // Mail may go to any of the smart hosts, so all of their limits apply.
         let smart_hosts = via.smart_hosts().iter().map(|host| v1::SharedLimit {
             key: format!("smart host {}", smart_host_key(host)),
             field: smart_host_field(host),
@@ -281,7 +282,8 @@ impl Rules {
         !self.pauses.is_empty() || !self.throttles.is_empty()
     }
 
-    /// The pause that keeps this mail in the queue. An empty `destination`, `tenant` or `class` fits only pauses that do not name one.
+    /// Returns the pause that keeps this mail in the queue. An empty `destination`, `tenant` or
+    /// `class` matches only pauses that do not specify one.
     pub(crate) fn blocking_pause(
         &self,
         provider: &Provider,
@@ -294,7 +296,7 @@ impl Rules {
         }
     }
 
-    /// A person's pause of this mail, whichever way it goes.
+    /// Returns a manual pause that applies to this mail regardless of its route.
     pub(crate) fn lane_pause(
         &self,
         mail: (&str, &str, &str),
@@ -304,7 +306,7 @@ impl Rules {
         Some(manual_pause_constraint(pause, end.map(|end| end - now)))
     }
 
-    /// The longest of the pauses that fit.
+    /// Returns the longest matching manual pause.
     fn longest_manual_pause(
         &self,
         provider: &str,
@@ -321,7 +323,8 @@ impl Rules {
         pauses.max_by_key(|(_, end)| (end.is_none(), *end))
     }
 
-    /// The pause that a provider has asked for, if it is the tenant's own or `longer` than that.
+    /// Returns a provider-requested pause that is specific to the tenant or has more than `longer`
+    /// remaining.
     pub(crate) fn provider_pause(
         &self,
         provider: &Provider,

@@ -1,4 +1,5 @@
-//! Logins that fail: each is logged once, and tried again ever more seldom until its secret changes.
+//! Tracks failing logins. Each is logged once and retried with exponential backoff until its Secret
+//! changes.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -11,22 +12,23 @@ use crate::credentials::Credential;
 use crate::mutex::lock;
 use crate::route::Hop;
 
-/// How long a login that was refused is not tried again; doubles each further time. Large providers lock an account after ten wrong
-/// passwords within minutes.
+/// Initial backoff after a rejected login, doubled on each failure. Large providers lock an account
+/// after ten wrong passwords within minutes.
 const BACKOFF_MIN: Duration = Duration::from_secs(60);
-/// The longest: what was put right at the provider is found within this time.
+/// Maximum backoff. A fix on the provider's side is noticed within this time.
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
-/// Logins that are remembered. Above it all are forgotten, which costs a line in the log and a try each.
+/// Maximum logins tracked. Beyond this all are cleared, which costs one log line and one attempt
+/// each.
 pub(super) const LOGINS_MAX: usize = 10_000;
 
-/// Why there is no login.
+/// Why a login failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// This node has no secret for it.
+    /// This node has no Secret for the login.
     NoSecret,
-    /// There is no token to be had.
+    /// No OAuth token could be obtained.
     NoToken,
-    /// The host refuses it, or has no way of logging in that we know.
+    /// The host rejected the login, or offers no supported mechanism.
     Refused,
 }
 
@@ -40,12 +42,12 @@ impl Reason {
     }
 }
 
-/// With what, at which host and port.
+/// Identifies a login by its config, host and port.
 pub(super) type LoginKey = (SmartHostLogin, String, u16);
 
 #[derive(Debug)]
 struct LoginFailure {
-    /// What was there of its secret. Of another one it says nothing.
+    /// The credential that failed. The failure does not apply to any other.
     secret: Option<Credential>,
     until: Instant,
     backoff: Duration,
@@ -53,12 +55,12 @@ struct LoginFailure {
     result: v1::RecipientResult,
 }
 
-/// See the module.
+/// Recent login failures and their backoffs.
 #[derive(Debug, Default)]
 pub(super) struct LoginFailures(Mutex<HashMap<LoginKey, LoginFailure>>);
 
 impl LoginFailures {
-    /// What was said of this secret, where it is not time for the next try.
+    /// Returns the last failure with this credential, if its backoff has not expired.
     pub(super) fn active_failure(
         &self,
         hop: &Hop,
@@ -98,7 +100,7 @@ impl LoginFailures {
                 "no login with a smart host: its mail waits, and goes when the secret is corrected"
             );
         }
-        // Without a secret or a token the host was not asked.
+        // No backoff is needed if no login was attempted.
         let backoff = match (reason, before) {
             (Reason::NoSecret | Reason::NoToken, _) => Duration::ZERO,
             (Reason::Refused, None) => BACKOFF_MIN,
@@ -124,7 +126,7 @@ impl LoginFailures {
         }
     }
 
-    /// The next try with this credential may be made now.
+    /// Ends the backoff for all logins that use this credential.
     pub(super) fn clear_backoff(&self, credential: &str, now: Instant) {
         let mut all = lock(&self.0);
         let of_it = all

@@ -1,4 +1,5 @@
-//! The next hops that have mail, connections or a share, which are looked after several times a second: few, of perhaps a hundred thousand.
+//! The next hops that have mail, connections or a rate-limit share. Only these few, of perhaps a
+//! hundred thousand, are maintained several times a second.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -14,7 +15,8 @@ use crate::attempt::DeliveryItem;
 use crate::limits::{Flow, Provider, Seat};
 use crate::mutex::lock;
 
-/// A flow of which an item has waited for so long is slow, and keeps no more than its part of the hand.
+/// A flow becomes slow once an item has waited this long, and is then limited to its share of the
+/// leased items.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -29,9 +31,10 @@ impl ActiveNextHops {
         lock(&self.0).iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Drops those that have no mail, connection or share, nor a pause for their provider's metrics. Gives the others.
+    /// Removes next hops with no mail, connection, rate-limit share or backoff shown in metrics.
+    /// Returns the rest.
     pub(crate) fn sweep(&self, now: Instant) -> Vec<Arc<NextHopQueue>> {
-        // Not under the lock: a next hop adds itself under its own.
+        // Do not hold the list's lock here: a next hop takes it while holding its own.
         let all = std::mem::take(&mut *lock(&self.0));
         let mut all: Vec<_> = all.iter().filter_map(Weak::upgrade).collect();
         all.retain(|next_hop| {
@@ -46,19 +49,19 @@ impl ActiveNextHops {
     }
 }
 
-/// An item that is to wait in the queue.
+/// An item that must go back to the shard's queue because of a pause or a full flow.
 #[derive(Debug)]
 pub(crate) struct Surplus {
     pub(crate) work: DeliveryItem,
     pub(crate) flow: Arc<Flow>,
-    /// Whose flow that is.
+    /// The provider that owns `flow`.
     pub(crate) provider: Arc<Provider>,
-    /// The pause that holds it; `None`: this node has enough of its flow.
+    /// The pause that blocks the item, or `None` if its flow is full.
     pub(crate) pause: Option<v1::Constraint>,
 }
 
 impl NextHopQueue {
-    /// Something has changed that the allocator may have to know.
+    /// Marks the next hop active and, if needed, triggers a report to the allocator.
     pub(super) fn mark_changed(&self, state: &mut NextHopState) {
         let is_reported = state.site != 0 || state.is_reported();
         if (is_reported || !state.queue.is_empty())
@@ -71,7 +74,7 @@ impl NextHopQueue {
         }
     }
 
-    /// The pause that keeps an item in the queue.
+    /// Returns the pause that keeps an item in the shard's queue, if any.
     pub(super) fn blocking_pause(
         &self,
         state: &NextHopState,
@@ -86,12 +89,13 @@ impl NextHopQueue {
         )
     }
 
-    /// Takes out what is paused, and what a flow has beyond its room.
+    /// Removes and returns paused items and items that exceed their flow's capacity.
     pub(crate) fn trim(&self, now: Instant) -> Vec<Surplus> {
         let mut state = self.state();
         let mut queue = std::mem::take(&mut state.queue);
         for waiting in queue.iter().filter(|one| now >= one.since + SLOW_AFTER) {
-            // Such mail is not parked but deferred, which only a rate is worth.
+            // Sender-routed mail is deferred rather than parked, which is only worthwhile under a
+            // rate limit.
             let is_routed = state.terms.rules.is_routed_by_sender(waiting.work.tenant());
             if !is_routed || self.via.smart_hosts().is_empty() {
                 waiting.seat.flow.set_slow();
@@ -135,7 +139,7 @@ impl NextHopQueue {
         surplus.collect()
     }
 
-    /// Wakes its idle connections if it has no mail for them.
+    /// Wakes idle connections if no mail is waiting, so that they can close.
     pub(crate) fn wake_unused(&self) {
         let state = self.state();
         if state.queue.is_empty() {
@@ -143,7 +147,7 @@ impl NextHopQueue {
         }
     }
 
-    /// Connections from before they are dialed until they are closed.
+    /// Returns the number of connections, from before dialing until closed.
     pub(crate) fn open(&self) -> u32 {
         self.state().open
     }
@@ -153,7 +157,7 @@ impl NextHopQueue {
         self.state().destination_stats.contains_key(destination)
     }
 
-    /// Mail has waited for a while, and all connections are still being made.
+    /// Returns a constraint if mail has waited a while and all connections are still dialing.
     pub(crate) fn dialing_constraint(&self, now: Instant) -> Option<v1::Constraint> {
         let state = self.state();
         let is_dialing = state.dialing > 0 && state.dialing >= state.connections;
@@ -165,7 +169,8 @@ impl NextHopQueue {
         })
     }
 
-    /// What holds its mail back, beside the pauses of [`crate::limits::Rules`].
+    /// Returns the constraint that delays this next hop's mail, other than the pauses in
+    /// [`crate::limits::Rules`].
     pub(crate) fn limiting_constraint(&self, now: Instant) -> Option<v1::Constraint> {
         let state = self.state();
         let constraint = |kind: Kind, text: &str, set_by: &str| v1::Constraint {

@@ -1,4 +1,4 @@
-//! The destinations of a next hop, and how many items of each the queue is asked for.
+//! Tracks a next hop's destinations and the lease window requested for each.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -6,27 +6,31 @@ use std::time::Instant;
 use super::NextHopQueue;
 use crate::limits::Flow;
 
-/// Items of a destination that are worth a word about its window: below, the default does.
+/// Items a destination must receive before its window is adjusted. Below this, the default
+/// suffices.
 const WINDOW_UPDATE_MIN_ITEMS: u32 = 16;
-/// Items in hand for each connection: one in the transaction, the rest cover the way to the queue and back.
+/// Leased items per connection: one in the transaction, and the rest to cover the round trip to the
+/// queue.
 const ITEMS_PER_CONNECTION: u32 = 8;
-/// Destinations of one next hop that are counted: a smart host has all of them. Those beyond keep the default window.
+/// Maximum destinations tracked per next hop, since a smart host serves all of them. Further ones
+/// keep the default window.
 const DESTINATIONS_SEEN_MAX: usize = 10_000;
-/// Unsettled items of one destination wanted from one shard at most.
+/// Maximum window: unsettled items per destination and shard.
 const WINDOW_ITEMS_MAX: u32 = 256;
 
-/// One destination of a next hop.
+/// Statistics for one destination of a next hop.
 #[derive(Debug)]
 pub(super) struct DestinationStats {
-    /// Items that came.
+    /// Number of items received.
     items: u32,
-    /// The window announced for it.
+    /// The window last sent to the queue.
     announced: u32,
     used: Instant,
 }
 
 impl NextHopQueue {
-    /// How many unsettled items of a destination to ask of each of `shards`, when that is news.
+    /// Records an item for a destination. Returns the new per-shard window if the queue should be
+    /// told.
     pub(crate) fn window_update(
         &self,
         destination: &str,
@@ -38,16 +42,17 @@ impl NextHopQueue {
         let wanted = (connections * ITEMS_PER_CONNECTION)
             .div_ceil(shards.max(1))
             .next_power_of_two();
-        // Of a host that may be silent no more is taken in hand: it would be kept from others until the dialing is given up.
+        // Lease no extra items for a host that may be unresponsive. Other nodes could not get them
+        // until dialing times out.
         let wanted = wanted.min(match state.proven {
             true => WINDOW_ITEMS_MAX,
             false => lease::WINDOW_DEFAULT,
         });
-        // Under a rate, all shards together fill the room of a flow.
+        // Under a rate limit, divide the flow's capacity among the shards.
         let room = |per_hour| {
             Flow::capacity_for_rate(per_hour, self.limits.nodes()) as u32 / shards.max(1)
         };
-        // A window holds for all tenants, and their mail may go other ways.
+        // A window applies to all tenants, whose mail may take other routes.
         let is_shared = state.terms.rules.routes_by_sender() && !self.via.is_by_mx();
         let wanted = (state.terms.per_hour.filter(|_| !is_shared))
             .map_or(wanted, |rate| wanted.min(1 << room(rate).max(1).ilog2()));
@@ -73,8 +78,8 @@ impl NextHopQueue {
         changed.then(|| seen.announced = wanted).map(|()| wanted)
     }
 
-    /// Forgets the destinations of which nothing came since `since`. Gives those whose window is not the default: the
-    /// queue need not remember them either.
+    /// Removes destinations unused since `since`. Returns those with a non-default window, which
+    /// the queue should reset.
     pub(crate) fn forget_unused(&self, since: Instant) -> Vec<String> {
         let mut state = self.state();
         let old = state
@@ -85,7 +90,7 @@ impl NextHopQueue {
             .collect()
     }
 
-    /// The destinations of which mail came.
+    /// Returns the destinations that recently had mail.
     pub(crate) fn destinations(&self) -> Vec<Arc<str>> {
         let state = self.state();
         state

@@ -1,5 +1,5 @@
-//! Mail of a next hop that waits in the queue. When that is over sooner than its time, because the host takes mail again or because
-//! something else is declared, the queue is asked for it.
+//! Tracks a next hop's deferred items, so that they can be retried early when the host recovers or
+//! the config changes.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -11,31 +11,33 @@ use proto::v1;
 use super::NextHopQueue;
 use crate::attempt::DeliveryItem;
 
-/// Items that are remembered. Those beyond come back at their own time.
+/// Maximum items tracked. Further ones retry on their normal schedule.
 const ITEMS_MAX: usize = 10_000;
-/// Items that follow one that was taken, where messages are counted: more than one, for some do not come back.
+/// Items retried per accepted message under a rate limit. More than one, because some never come
+/// back.
 const RETRIES_PER_SUCCESS: usize = 2;
-/// Each comes back by itself within some hours, and most within one: where none did for so long, none is left.
+/// Deferred items come back within hours, most within one. If none has for this long, none is left.
 const RETENTION: Duration = Duration::from_secs(2 * 3600);
 
 /// An item with its shard.
 type ShardItem = (u32, ItemId);
 
-/// Why an item waits, and whose it is.
+/// A deferred item's retry mode, destination and tenant.
 #[derive(Debug)]
 struct DeferredItem {
-    /// It was not offered to a host: it is due when the host takes mail. Else at its own time.
+    /// Whether to retry as soon as the host accepts mail, because the item was never attempted.
+    /// Otherwise it keeps its schedule.
     retry_on_recovery: bool,
     destination: Arc<str>,
     tenant: Arc<str>,
 }
 
-/// See the module.
+/// A next hop's items that are deferred in the queue.
 #[derive(Debug, Default)]
 pub(super) struct DeferredItems(HashMap<ShardItem, DeferredItem>);
 
 impl DeferredItems {
-    /// Nothing is left of it, where nothing came between `used` and `since`.
+    /// Returns whether no deferred items can remain, given no activity between `used` and `since`.
     pub(super) fn is_expired(&self, used: Instant, since: Instant) -> bool {
         self.0.is_empty() || since.saturating_duration_since(used) > RETENTION
     }
@@ -63,12 +65,12 @@ impl DeferredItems {
 }
 
 impl NextHopQueue {
-    /// An item that was not offered to a host goes back to the queue with the reason, and follows when the host takes mail.
+    /// Records an item deferred without an attempt, to be retried when the host accepts mail.
     pub(crate) fn track_unattempted(&self, work: &DeliveryItem) {
         self.state().held.insert(work, true);
     }
 
-    /// An item goes back to the queue with these results.
+    /// Tracks an item if any of its results is a deferral, and forgets it otherwise.
     pub(crate) fn track_results(&self, work: &DeliveryItem, results: &[v1::RecipientResult]) {
         let waits = |result: &v1::RecipientResult| result.verdict() == v1::Verdict::Deferred;
         let held = &mut self.state().held;
@@ -78,7 +80,8 @@ impl NextHopQueue {
         }
     }
 
-    /// What is to be tried again because the host took mail: all that follows, or, where messages are counted, the next few.
+    /// Returns the items to retry after the host accepted mail: all unattempted ones, or only a few
+    /// under a rate limit.
     pub(crate) fn take_retries_after_success(&self) -> Vec<ShardItem> {
         let mut state = self.state();
         if state.held.0.is_empty() {
@@ -100,20 +103,20 @@ impl NextHopQueue {
         state.held.take(most, |waiting| waiting.retry_on_recovery)
     }
 
-    /// What follows and is to be tried again now, at most so much of it.
+    /// Takes up to `most` unattempted items to retry now.
     pub(crate) fn take_unattempted(&self, most: usize) -> Vec<ShardItem> {
         let held = &mut self.state().held;
         held.take(most, |waiting| waiting.retry_on_recovery)
     }
 
-    /// Destinations of the mail that waits.
+    /// Returns the destinations of the deferred items.
     pub(crate) fn deferred_destinations(&self) -> HashSet<Arc<str>> {
         let state = self.state();
         let all = state.held.0.values();
         all.map(|waiting| waiting.destination.clone()).collect()
     }
 
-    /// Whatever waits for one of these destinations or is of one of these tenants.
+    /// Takes the deferred items of the given destinations or tenants.
     pub(crate) fn take_rerouted(
         &self,
         destinations: &HashSet<Arc<str>>,

@@ -1,4 +1,4 @@
-//! Mail that waits at a next hop for a limit: which limit, for the queue to show.
+//! Reports which rate limit a next hop's items are waiting for, so that the queue can display it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -58,7 +58,7 @@ impl NextHopQueue {
         }
     }
 
-    /// Removes those of `items` that wait here for a connection.
+    /// Removes and returns the given items if they are waiting here for a connection.
     pub(crate) fn take_items(&self, items: &BTreeSet<ItemId>) -> Vec<DeliveryItem> {
         let mut state = self.state();
         let taken = state.queue.extract(|one| items.contains(&one.work.item));

@@ -1,4 +1,4 @@
-//! When a next hop is left alone because its hosts are down or refuse this relay, and what ends that.
+//! Starts and ends backoffs from next hops whose hosts are down or reject this relay.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,11 +8,11 @@ use lease::{Pause, PauseCause};
 use super::{NextHopQueue, NextHopState};
 use crate::resolve::RouteKey;
 
-/// How long a domain is left alone that refuses this relay, while its site serves others.
+/// Backoff for a single domain that rejects this relay while its site still serves other domains.
 const DOMAIN_BACKOFF: Duration = Duration::from_secs(60);
 
 impl NextHopQueue {
-    /// No host serves us, for the reason `text`. `Some`: the next hop is dead for so long.
+    /// Records that no host is usable, for the reason `text`. Returns the backoff if one starts.
     pub(crate) fn record_failure(
         &self,
         cause: PauseCause,
@@ -21,7 +21,7 @@ impl NextHopQueue {
         jitter: u8,
     ) -> Option<Pause> {
         let mut state = self.state();
-        // Twenty connections that fail together are one death.
+        // Concurrent connection failures count as one outage.
         if state.pause_left(now).is_some() {
             return None;
         }
@@ -31,8 +31,9 @@ impl NextHopQueue {
         Some(state.pause(time, cause, text, now))
     }
 
-    /// All hosts refuse mail of this tenant to this destination because of how this relay is set up. `Some`: not only its own, or nobody
-    /// else has any, and the destination is left alone for so long; `true`: with the whole next hop.
+    /// Records that all hosts rejected a tenant's mail because of this relay's setup. Returns a
+    /// backoff if other tenants are affected too or none has mail. The flag is `true` if it covers
+    /// the whole next hop rather than one destination.
     pub(crate) fn record_setup_rejection(
         &self,
         (tenant, destination): (&str, &str),
@@ -40,12 +41,12 @@ impl NextHopQueue {
         jitter: u8,
     ) -> Option<(Pause, bool)> {
         let mut state = self.state();
-        // Of what was under way when a pause began it has been learned from.
+        // Ignore attempts that were already running when the backoff began.
         if state.pause_left(now).is_some() || !state.tenants.refused(tenant, now) {
             return None;
         }
         let text = "its hosts refuse this relay, not the mail";
-        // The customers of one filter each have their own block list.
+        // Each customer domain of a filtering service has its own block list.
         let is_site = matches!(self.via, RouteKey::Site(_));
         let before = state
             .last_rejecting_destination
@@ -68,14 +69,14 @@ impl NextHopQueue {
         Some((state.pause(time, PauseCause::Refused, text, now), true))
     }
 
-    /// Nothing goes there for so long, for a reason that is known before anybody is asked.
+    /// Starts a backoff for a cause that is known without contacting a host.
     pub(crate) fn start_backoff(&self, pause: &Pause, now: Instant) {
         let paused = (now + pause.duration, pause.cause, pause.text.clone());
         self.state().paused = Some(paused);
     }
 
-    /// The secret for its login has changed, or what is declared: a pause is over, whoever asked for it, and one connection finds out whether
-    /// a login is taken. Gives the destinations of which mail came, if there was a pause.
+    /// Ends any backoff after a credential or config change. The login must be tested again by one
+    /// connection. Returns the recent destinations if a backoff was active.
     pub(crate) fn reset_backoff(&self) -> Vec<String> {
         let mut state = self.state();
         state.login_untested = self.via.credentials().next().is_some();
@@ -85,8 +86,8 @@ impl NextHopQueue {
         }
     }
 
-    /// A person wants the mail tried now: a pause after failed connections, or after refusals of this relay, is over. Gives what is
-    /// left of a pause that the host asked for, which stays.
+    /// Ends a backoff caused by connection failures or rejections, at an operator's request. A
+    /// backoff that the host requested stays, and its remainder is returned.
     pub(crate) fn try_now(&self, now: Instant) -> Option<Pause> {
         let mut state = self.state();
         state

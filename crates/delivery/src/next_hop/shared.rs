@@ -1,5 +1,5 @@
-//! A next hop under limits that all delivery nodes share: which connections and messages its share allows, and what it reports to the
-//! allocator.
+//! Applies cluster-wide limits to a next hop: which connections and messages this node's share
+//! allows, and what it reports to the allocator.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,18 +13,18 @@ use super::{NextHopQueue, NextHopState};
 use crate::attempt::DeliveryItem;
 use crate::clock::now;
 
-/// How often a transaction that waits for its permit looks whether it may still wait.
+/// How often a transaction waiting for a permit rechecks its deadline and shutdown.
 const PERMIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// See [`SendPermit::overdue`].
 const ASSUME_SEEN_AFTER: Duration = Duration::from_secs(1);
 
-/// The last number of a site in reports. None is used twice.
+/// The last site ID used in reports to the allocator. IDs are never reused.
 static LAST_SITE_ID: AtomicU64 = AtomicU64::new(0);
 
-/// Leave to begin one transaction. The allocator hears what became of it when it is dropped.
+/// Permission to start one transaction. On drop, reports to the allocator whether it was used.
 pub(crate) struct SendPermit {
-    /// `None` where messages are not counted.
+    /// The rate-limit permit. `None` if messages are not metered.
     permit: Option<(Arc<NextHopQueue>, pacing::Permit)>,
     is_sent: bool,
     is_answered: bool,
@@ -35,7 +35,8 @@ impl SendPermit {
         self.is_sent = true;
     }
 
-    /// Ready when the host has been silent for so long that it must have seen the message. One that stalls must not use up a pool's rate.
+    /// Completes once the host has been silent long enough to have seen the message. A stalled host
+    /// must not tie up the pool's rate.
     pub(crate) async fn overdue(&self) {
         match self.permit.is_some() && !self.is_answered {
             true => Box::pin(tokio::time::sleep(ASSUME_SEEN_AFTER)).await,
@@ -43,7 +44,7 @@ impl SendPermit {
         }
     }
 
-    /// The host has seen the message.
+    /// Records that the host has seen the message.
     pub(crate) fn mark_answered(&mut self) {
         if let Some((next_hop, permit)) = self.permit.as_ref().filter(|_| !self.is_answered) {
             next_hop.state().share.mark_used(permit, now());
@@ -68,7 +69,7 @@ impl Drop for SendPermit {
     }
 }
 
-/// A tenant's permits beyond those for the connections that are `asking`.
+/// Returns a tenant's permits that are not reserved for the connections in `asking`.
 fn spare_permits(
     share: &pacing::Share,
     asking: &[(String, Rank)],
@@ -80,7 +81,8 @@ fn spare_permits(
 }
 
 impl NextHopState {
-    /// Its connections need slots: it has limits, or all its mail is of tenants that have.
+    /// Returns whether connections need slots from the allocator: the next hop has limits, or all
+    /// its mail belongs to limited tenants.
     pub(super) fn needs_slots(&self) -> bool {
         let rules = &self.terms.rules;
         let are_all_limited = || {
@@ -90,7 +92,7 @@ impl NextHopState {
         self.terms.is_limited() || rules.limits_tenants() && are_all_limited()
     }
 
-    /// The allocator must know of it.
+    /// Returns whether this next hop must be reported to the allocator.
     pub(super) fn is_reported(&self) -> bool {
         let rules = &self.terms.rules;
         let is_limited = |tenant: &str| rules.tenant(tenant).is_some();
@@ -102,7 +104,7 @@ impl NextHopState {
             || rules.limits_tenants() && has_limited()
     }
 
-    /// It has more connections than its share allows.
+    /// Returns whether there are more connections than this node's share allows.
     pub(super) fn exceeds_share(&self, now: Instant) -> bool {
         self.share.is_answered()
             && self.connections > self.share.keep_limit(now)
@@ -114,7 +116,7 @@ impl NextHopState {
         !self.terms.is_paused(now) && (!self.needs_slots() || self.share.is_valid(now))
     }
 
-    /// The messages that idle connections could begin now.
+    /// Returns how many messages idle connections could start now.
     pub(super) fn ready(&self, now: Instant) -> usize {
         let ready = |(tenant, waiting, _): (&str, usize, Rank)| match self.terms.is_metered(tenant)
         {
@@ -184,8 +186,9 @@ impl NextHopQueue {
         }
     }
 
-    /// The next item that may begin. A connection that `is_owed` a message gets one although its slot is wanted elsewhere: else slots
-    /// could go round faster than connections are made.
+    /// Returns the next item that may start. A connection that `is_owed` a message gets one even if
+    /// its slot is being reassigned. Otherwise slots could rotate faster than connections are
+    /// established.
     pub(crate) fn next(
         self: &Arc<Self>,
         is_owed: bool,
@@ -212,7 +215,8 @@ impl NextHopQueue {
         Some((work, self.send_permit(permit)))
     }
 
-    /// Waits for leave to begin a further transaction for an item that a connection has already. `None`: there was none within `max_wait`.
+    /// Waits for permission to start a further transaction for an item. Returns `None` after
+    /// `max_wait` or on shutdown.
     pub(crate) async fn acquire_send_permit(
         self: &Arc<Self>,
         work: &DeliveryItem,
@@ -249,18 +253,19 @@ impl NextHopQueue {
         }
     }
 
-    /// Its connections count against a limit.
+    /// Returns whether connections count against a cluster-wide limit.
     pub(crate) fn needs_slots(&self) -> bool {
         self.state().needs_slots()
     }
 
-    /// It has more connections than its share allows.
+    /// Returns whether there are more connections than this node's share allows.
     pub(crate) fn exceeds_share(&self, now: Instant) -> bool {
         self.state().exceeds_share(now)
     }
 
-    /// A connection's task may open a socket in the slot that it has. One that `is_searching` for a host that answers goes on although
-    /// its slot is wanted elsewhere: it would begin with the same silent host each time.
+    /// Returns whether a connection task may open a socket. A task that `is_searching` for a
+    /// responsive host continues even if its slot is being reassigned, since a new task would start
+    /// with the same silent host.
     pub(crate) fn may_dial(&self, is_searching: bool, now: Instant) -> bool {
         let state = self.state();
         let has_slot = || match is_searching {
@@ -270,14 +275,15 @@ impl NextHopQueue {
         !state.terms.is_paused(now) && (!state.needs_slots() || has_slot())
     }
 
-    /// Messages that its provider takes over one connection.
+    /// Returns the provider's maximum messages per connection.
     pub(crate) fn messages_per_connection(&self) -> usize {
         let most = self.state().terms.messages_per_connection;
         most.filter(|most| *most > 0)
             .map_or(usize::MAX, |most| most as usize)
     }
 
-    /// What the allocator is to know; `None`: nothing, and what it had granted is given up.
+    /// Returns this next hop's demand for the allocator. If there is none, gives up its share and
+    /// returns `None`.
     pub(crate) fn demand(&self, now: Instant) -> Option<v1::SiteDemand> {
         let mut state = self.state();
         if !state.is_reported() {
@@ -292,7 +298,7 @@ impl NextHopQueue {
         Some(state.demand(&self.provider.key, now))
     }
 
-    /// Takes the allocator's answer to the report that was `sent` then.
+    /// Applies the allocator's response to the report sent at `sent`.
     pub(crate) fn apply(&self, share: v1::SiteShare, sent: Instant, now: Instant) {
         let mut state = self.state();
         if state.site == share.site && state.share.apply(share, sent, now) {
@@ -301,12 +307,12 @@ impl NextHopQueue {
         self.allocator_responded.notify_waiters();
     }
 
-    /// The stream to the allocator has ended.
+    /// Detaches the share after the stream to the allocator has ended.
     pub(crate) fn detach(&self) {
         self.state().share.detach();
     }
 
-    /// Wakes the idle connections that have something to do. Gives how many further ones are claimed.
+    /// Wakes idle connections that have work. Returns the number of new connections claimed.
     pub(crate) fn wake_connections(&self, now: Instant) -> usize {
         let mut state = self.state();
         let woken = match state.exceeds_share(now) {

@@ -1,27 +1,29 @@
-//! Whose mail a next hop refuses because of how this relay is set up. One tenant's mistake is no reason to leave the next hop alone, unless
-//! nobody else has mail for it: then that harms nobody.
+//! Tracks which tenants' mail a next hop rejects because of this relay's setup. One tenant's
+//! mistake causes a backoff only if no other tenant has mail for the next hop.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-/// Tenants that meet the refusal, with no mail in between that the next hop judged: the mistake is not one tenant's.
+/// Distinct tenants that must be rejected, with no normal verdict in between, to show that the
+/// problem is not tenant-specific.
 const REJECTED_TENANTS_THRESHOLD: usize = 3;
-/// Items refused in a row before the next hop is left alone for all who have mail for it: one recipient's address is no pattern.
+/// Consecutive rejections required before backing off when all tenants with mail are affected. One
+/// recipient is not a pattern.
 const CONSECUTIVE_REJECTIONS_THRESHOLD: u32 = 5;
-/// A tenant whose mail came so lately may have more.
+/// A tenant with mail this recent is assumed to have more.
 const TENANT_ACTIVE_WINDOW: Duration = Duration::from_secs(3600);
 
-/// The tenants of one next hop.
+/// Per-tenant activity and setup rejections at one next hop.
 #[derive(Debug, Default)]
 pub(super) struct TenantRejections {
-    /// The last ones whose mail came, and when; the latest at the end. No more than decide.
+    /// The most recent tenants with mail, latest last. Only as many are kept as the decision needs.
     recent_mail: Vec<(String, Instant)>,
     refused: HashSet<String>,
     consecutive_rejections: u32,
 }
 
 impl TenantRejections {
-    /// Mail of it came.
+    /// Records that a tenant has mail.
     pub(super) fn came(&mut self, tenant: &str, now: Instant) {
         let known = self
             .recent_mail
@@ -38,13 +40,14 @@ impl TenantRejections {
         self.recent_mail.push((tenant.to_owned(), now));
     }
 
-    /// The next hop said something of mail itself: what was refused before is no pattern.
+    /// Resets the rejection history after the next hop gave a verdict on a message itself.
     pub(super) fn reset(&mut self) {
         self.refused.clear();
         self.consecutive_rejections = 0;
     }
 
-    /// Its mail was refused. `true`: the next hop is to be left alone.
+    /// Records a setup rejection of a tenant's mail. Returns `true` if the next hop should back
+    /// off.
     pub(super) fn refused(&mut self, tenant: &str, now: Instant) -> bool {
         self.consecutive_rejections = self.consecutive_rejections.saturating_add(1);
         if !self.refused.contains(tenant) {
@@ -57,7 +60,8 @@ impl TenantRejections {
             && !self.recent_mail.iter().any(is_spared);
         let alone = harms_nobody || self.refused.len() >= REJECTED_TENANTS_THRESHOLD;
         if alone {
-            // Other mail may do better, as that for domains for which a smart host does relay: after the pause it has its turn.
+            // Reset, so that other mail gets a chance after the backoff, such as mail for domains
+            // that the smart host does relay.
             self.reset();
         }
         alone
@@ -68,7 +72,8 @@ impl TenantRejections {
 mod tests {
     use super::*;
 
-    /// How many items of these tenants, in turns, are refused until the next hop is left alone; `None`: more than a hundred.
+    /// Returns how many round-robin rejections of these tenants trigger a backoff, or `None` if
+    /// more than 100.
     fn rejections_until_backoff(
         next_hop: &mut TenantRejections,
         tenants: &[&str],
@@ -101,12 +106,12 @@ mod tests {
             rejections_until_backoff(&mut next_hop, &["one"], now),
             Some(5)
         );
-        // After the pause as many are tried: one of them may be welcome.
+        // After the backoff, the same number is tried again, since one may be accepted.
         assert_eq!(
             rejections_until_backoff(&mut next_hop, &["one"], now),
             Some(5)
         );
-        // Another tenant has mail for it, and what is refused of the first one is no reason to keep that waiting.
+        // Another tenant has mail, which must not be delayed by the first tenant's rejections.
         next_hop.came("two", now);
         assert_eq!(rejections_until_backoff(&mut next_hop, &["one"], now), None);
         let later = now + TENANT_ACTIVE_WINDOW;

@@ -1,4 +1,4 @@
-//! Connections, pauses and what waits for them.
+//! Tests for a next hop's connections, backoffs and waiting items.
 
 mod outage;
 
@@ -25,12 +25,12 @@ fn work(number: u32) -> DeliveryItem {
     }
 }
 
-/// Each saw the others, and took them for connections that serve.
+/// Connections that are still dialing must not count each other as working.
 #[test]
 fn unreachable_host_backs_off_after_first_failures() {
     let now = Instant::now();
     let next_hop = NextHopQueue::new(
-        // Declared hosts get all their connections from the start.
+        // Configured hosts start with their full connection limit.
         RouteKey::Fixed(Vec::new()),
         20,
         Arc::default(),
@@ -49,7 +49,8 @@ fn unreachable_host_backs_off_after_first_failures() {
     let dead = pauses.iter().position(Option::is_some);
     assert_eq!(dead, Some(4), "{pauses:?}");
     assert_eq!(pauses.iter().flatten().count(), 1, "{pauses:?}");
-    // One that stands serves the items of the others, and so may one that was reached.
+    // An established connection can serve the other items, as can a dialing one if the host was
+    // reached.
     assert!(next_hop.record_connect_failure(true, now));
     next_hop.set_established(true, now);
     assert!(next_hop.record_connect_failure(false, now));
@@ -102,7 +103,7 @@ fn single_connection_tests_the_login() {
     };
     next_hop.apply(share, now, now);
     assert_eq!(next_hop.wake_connections(now), 1);
-    // As many as are declared, the first one among them.
+    // The configured limit of three includes the first connection.
     assert_eq!(next_hop.set_established(true, now), 2);
     assert!(!connects(10));
     next_hop.track_unattempted(&work(11));

@@ -1,15 +1,16 @@
-//! Where a token may be asked for. A token URL is declared by a tenant and called from within the relay's network, so it must not lead to
-//! what only that network can reach.
+//! Restricts the addresses of token endpoints. A tenant chooses the URL but it is called from the
+//! relay's network, so it must not reach internal services.
 
 use std::net::IpAddr;
 
 use resource::{AddressScope, address_scope};
 
-/// Whether a token may be asked for at a host with these addresses; `private`: also at those of this machine and of private networks. One
-/// that is not allowed is enough to refuse them all: the next answer of the DNS may have only that one.
+/// Checks that a token endpoint's addresses are allowed. `private` also allows loopback and private
+/// networks. One forbidden address rejects all, since the next DNS response may contain only that
+/// one.
 ///
 /// # Errors
-/// Why not, for people.
+/// A description of the problem.
 pub(super) fn check_addresses(addresses: &[IpAddr], private: bool) -> Result<(), &'static str> {
     let worst = addresses.iter().copied().map(address_scope).max();
     match worst {
@@ -36,7 +37,7 @@ mod tests {
 
     #[test]
     fn private_token_endpoints_require_opt_in() {
-        // Whether it is allowed, and whether it is where private ones are.
+        // Address, allowed by default, allowed with private endpoints enabled.
         let table = [
             ("203.0.114.1", true, true),
             ("2a01:111::1", true, true),

@@ -1,24 +1,25 @@
-//! What a token endpoint answers (RFC 6749 sections 5.1 and 5.2).
+//! Parses token endpoint responses (RFC 6749 sections 5.1 and 5.2).
 
 use std::time::Duration;
 
 use sasl::Secret;
 use serde_json::Value;
 
-/// How long a token holds whose answer does not say so: what providers give.
+/// Token lifetime if the response has none. Matches what providers typically grant.
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(3600);
-/// No token is taken for good for longer than this, whatever its answer says.
+/// Upper bound on a token's lifetime, regardless of the response.
 const LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
-/// Octets of a token: with the name of who logs in, and encoded, it fits into a line of an exchange (RFC 4954 section 4: 12,288).
+/// Maximum token size, so that it fits in a SASL line with the username after encoding (RFC 4954
+/// section 4: 12,288 bytes).
 const TOKEN_BYTES_MAX: usize = 8 * 1024;
-/// Octets of `error` that are shown: the codes are short.
+/// Maximum bytes of `error` shown. Error codes are short.
 const ERROR_BYTES_MAX: usize = 60;
-/// Octets of `error_description` that are shown: what is wrong stands at its beginning, then numbers for the provider's support.
+/// Maximum bytes of `error_description` shown. The problem comes first, followed by support IDs.
 const DESCRIPTION_BYTES_MAX: usize = 300;
 /// Shorter secrets are not hidden in errors, because they would match within ordinary words.
 const SECRET_BYTES_MIN: usize = 8;
 
-/// A token, and for how long it holds.
+/// An access token and its lifetime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TokenResponse {
     pub(super) token: Secret,
@@ -27,9 +28,11 @@ pub(super) struct TokenResponse {
     pub(super) refresh_token: Option<Secret>,
 }
 
+/// Parses a token response.
+///
 /// # Errors
-/// The answer has no token; the text is for people. It quotes only the fields `error` and `error_description`: otherwise a tenant could
-/// declare any URL and read in the error what that server answers.
+/// The response has no token. The message quotes only `error` and `error_description`. Otherwise a
+/// tenant could configure any URL and read its response in the error.
 pub(super) fn parse_response(
     is_success: bool,
     body: &[u8],
@@ -50,7 +53,7 @@ pub(super) fn parse_response(
     let token = field("access_token");
     let token = token.filter(|token| is_token(token));
     let token = token.ok_or("its answer holds no token that can be used")?;
-    // Some write the number as a text.
+    // Some providers send the number as a string.
     let seconds = match answer.get("expires_in") {
         Some(Value::String(text)) => text.parse().ok(),
         Some(number) => number.as_u64(),
@@ -65,13 +68,15 @@ pub(super) fn parse_response(
     })
 }
 
-/// RFC 6749 appendix A.12, without the space: nothing in it ends the field of an exchange in which it stands.
+/// Checks a token against RFC 6749 appendix A.12, excluding space, so that it cannot terminate a
+/// SASL field.
 fn is_token(text: &str) -> bool {
     (1..=TOKEN_BYTES_MAX).contains(&text.len())
         && text.bytes().all(|octet| octet.is_ascii_graphic())
 }
 
-/// On one line, short, and without `secrets`: the text is logged and may end up in a bounce.
+/// Returns `text` on one line, truncated and with `secrets` redacted. It is logged and may appear
+/// in a bounce.
 fn sanitize(text: Option<&str>, bytes: usize, secrets: &[Secret]) -> String {
     let mut text = text.unwrap_or_default().to_owned();
     for secret in secrets.iter().map(Secret::expose) {
@@ -79,7 +84,7 @@ fn sanitize(text: Option<&str>, bytes: usize, secrets: &[Secret]) -> String {
             text = text.replace(secret, "(hidden)");
         }
     }
-    // No more is looked at than can be shown.
+    // Truncate first to avoid processing text that is not shown.
     let text = &text[..text.floor_char_boundary(bytes)];
     let clean = text.replace(|c: char| c.is_control(), " ");
     let words: Vec<&str> = clean.split_whitespace().collect();

@@ -16,7 +16,7 @@ use serde_json::json;
 /// How long an assertion is valid. Microsoft recommends 5 to 10 minutes.
 const LIFETIME_SECONDS: u64 = 600;
 
-/// Why there is no assertion.
+/// Why a client assertion cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum AssertionError {
     #[error("cannot sign with the Secret's tls.key; use an RSA key of at least 2048 bits")]

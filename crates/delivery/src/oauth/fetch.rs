@@ -15,15 +15,16 @@ use super::answer::{self, TokenResponse};
 use super::form::TokenRequest;
 use crate::http::{Url, tls_handshake};
 
-/// How long all of it may take: mail waits for it, and providers answer within a second.
+/// Timeout for the whole request. Mail waits for it, and providers respond within a second.
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Octets of an answer: a token and a few short fields.
+/// Maximum response size: a token and a few short fields.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
-/// Asks for a token at one of these addresses, which were judged. No redirect is followed: it would lead to an address that nobody judged.
+/// Requests a token from one of the checked `addresses`. Redirects are not followed, because their
+/// target is unchecked.
 ///
 /// # Errors
-/// Why there is none, for people.
+/// A description of the failure.
 pub(super) async fn token(
     network: Network<'_>,
     url: &Url,
@@ -44,7 +45,7 @@ async fn send_token_request(
     let dialed = network.dialer.connect(url, addresses).await;
     let socket = dialed.map_err(|error| error.to_string())?.socket;
     let stream = tls_handshake(&network.tls.verifying_connector(), url, socket).await?;
-    // What the library says of a message that it cannot read may quote it.
+    // Drop the library's error text, which may quote the response.
     let no_http = |_| "what it answers is no HTTP";
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await

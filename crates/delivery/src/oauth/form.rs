@@ -21,7 +21,7 @@ pub(super) struct TokenRequest {
 }
 
 impl TokenRequest {
-    /// `rotated` replaces the refresh token of `credential`.
+    /// Builds a token request. `rotated` replaces the refresh token of `credential`.
     pub(super) fn new(
         client: &OAuthClient,
         credential: &Credential,

@@ -32,22 +32,24 @@ use crate::mutex::lock;
 use crate::tls::NextHopTls;
 use form::TokenRequest;
 
-/// A token is replaced so long before its end, or at half its time where that is shorter: what begins with it has time to end.
+/// A token is refreshed this long before it expires, or at half its lifetime if that is shorter, so
+/// that running sessions can finish.
 const REFRESH_MARGIN: Duration = Duration::from_secs(60);
-/// An endpoint that gave no token is not asked again for so long by the same client, whatever waits.
+/// Backoff per client after a failed token request.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
-/// Clients whose tokens are kept. Beyond, all are forgotten, which costs a request each.
+/// Maximum clients with cached tokens. Beyond this the cache is cleared, which costs one request
+/// each.
 const CLIENTS_MAX: usize = 10_000;
 
 /// An access token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Token {
     pub(crate) text: Secret,
-    /// When it holds no more.
+    /// When the token expires.
     pub(crate) ends: Instant,
-    /// From when on there shall be another one.
+    /// When the token should be refreshed.
     renew: Instant,
-    /// It was fetched for who asks.
+    /// Whether the token was just fetched rather than cached.
     pub(crate) is_new: bool,
 }
 
@@ -56,41 +58,41 @@ pub(crate) struct Token {
 pub(crate) struct Network<'n> {
     pub(crate) tls: &'n NextHopTls,
     pub(crate) dialer: Dialer<'n>,
-    /// Endpoints may be on this machine and in private networks.
+    /// Whether endpoints may be on loopback or private networks.
     pub(crate) allow_private: bool,
     /// The node's federated token. `None` for a tenant's login, whose endpoint must not see it.
     pub(crate) federated_token_file: Option<&'n Path>,
 }
 
-/// The tokens of all clients.
+/// A cache of access tokens by OAuth client.
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
     clients: Mutex<HashMap<ClientKey, Arc<TokenSlot>>>,
 }
 
-/// With the name under which its secret is known.
+/// Cache key: the OAuth client and the name of its Secret.
 type ClientKey = (Arc<OAuthClient>, String);
 
-/// One client's place: who holds it fetches, and the others wait for what comes of that.
+/// One client's cache entry. The lock holder fetches while other callers wait for the result.
 type TokenSlot = tokio::sync::Mutex<CachedToken>;
 
-/// What the last request of a client came to.
+/// The result of a client's last token request.
 #[derive(Debug, Default)]
 struct CachedToken {
-    /// The secret that it was made with.
+    /// The credential used for the request.
     secret: Credential,
     /// The newest refresh token that was issued in place of the one in `secret`. In memory only.
     rotated: Option<Secret>,
     token: Option<Token>,
-    /// Until when there is no other, and why.
+    /// The end of the backoff and the error, after a failed request.
     failure: Option<(Instant, String)>,
 }
 
 impl Tokens {
-    /// A token that holds for a while. `credential` is the name under which the secret is known.
+    /// Returns a valid token, fetching one if needed. `credential` is the name of the Secret.
     ///
     /// # Errors
-    /// Why there is none, for people.
+    /// A description of why no token is available.
     pub(crate) async fn get(
         &self,
         client: &Arc<OAuthClient>,
@@ -114,7 +116,7 @@ impl Tokens {
         if let Some(token) = former.clone().filter(|token| now() < token.renew) {
             return Ok(token);
         }
-        // The former one serves until its very end.
+        // During backoff, keep using the old token until it expires.
         let refused = last.failure.as_ref().filter(|(until, _)| now() < *until);
         if let Some((_, reason)) = refused {
             return former.ok_or_else(|| reason.clone());
@@ -135,7 +137,7 @@ impl Tokens {
         }
     }
 
-    /// The host that it is for does not take it any more.
+    /// Discards a token that the smart host rejected.
     pub(crate) async fn forget(&self, client: &Arc<OAuthClient>, credential: &str, token: &Secret) {
         let slot = self.slot(client, credential);
         let mut last = slot.lock().await;
@@ -172,7 +174,7 @@ async fn fetch(
     let form = form.map_err(|error| with_context(error.to_string()))?;
     let addresses = network.dialer.addresses(&url).await;
     let addresses = addresses.map_err(|error| with_context(error.to_string()))?;
-    // There are none if the name is left to the proxy.
+    // The list is empty if the proxy resolves the name.
     if !addresses.is_empty() {
         address::check_addresses(&addresses, network.allow_private)
             .map_err(|reason| with_context(reason.to_owned()))?;

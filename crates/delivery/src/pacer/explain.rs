@@ -1,4 +1,4 @@
-//! This node's answer to `postroad why`.
+//! Builds this node's response to `postroad why`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,13 +17,14 @@ use crate::next_hops::NextHops;
 use crate::resolve::RouteKey;
 use crate::site::{Site, SiteCache};
 
-/// How long the MX and the TLS policy are waited for: less than the allocator waits for this node.
+/// Timeout for the MX and TLS policy lookup. Shorter than the allocator's timeout for this node.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Octets of destinations in one explanation, and parked lanes of a flow that are looked at for them.
+/// Maximum bytes of destinations per explanation. `LANES_MAX` limits the parked lanes scanned per
+/// flow.
 const DESTINATION_BYTES_MAX: usize = 1 << 20;
 const LANES_MAX: usize = 100_000;
 
-/// The parts of the node that an answer reads.
+/// The node components needed to build an explanation.
 pub(super) struct Explainer {
     pub(super) configured: Arc<LiveConfig>,
     pub(super) limits: Arc<Limits>,
@@ -51,7 +52,7 @@ pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::No
     let has_other_entry = !via.is_by_mx() && next_hops.iter().any(|one| one.via != via);
     next_hops.retain(|next_hop| !has_other_entry || next_hop.via == via);
     let own = next_hops.iter().filter(|next_hop| next_hop.via == via);
-    // Another site's hosts that are down do not hold this mail back.
+    // An outage at another site of the provider does not delay this mail.
     let is_shared = |one: &v1::Constraint| one.kind() > v1::ConstraintKind::HostsDown;
     let shared = next_hops
         .iter()
@@ -111,7 +112,8 @@ fn known_names(catalog: &Catalog, tenant: &str) -> v1::KnownNames {
     }
 }
 
-/// The pause of this mail. An empty tenant or class stands for any that has mail waiting.
+/// Returns the pause that applies to this mail. An empty tenant or class matches any with waiting
+/// mail.
 pub(super) fn applicable_pause(
     rules: &Rules,
     provider: &Provider,
@@ -135,11 +137,11 @@ fn flow_matches(flow: &Flow, (_, tenant, class): (&str, &str, &str)) -> bool {
     ["", &flow.tenant].contains(&tenant) && ["", &flow.class].contains(&class)
 }
 
-/// Where such mail goes.
+/// Returns the route that the queried mail would take.
 async fn route(node: &Explainer, request: &v1::WhyRequest) -> RouteKey {
     let sender = Some(&*request.sender_domain).filter(|domain| !domain.is_empty());
     let via = (node.configured).route_for(&request.destination, u64::MAX, &request.tenant, sender);
-    // Without a sender, the tenant's own smart host is found by the mail that went there.
+    // Without a sender domain, find the tenant's own smart host from recent mail.
     if sender.is_none() && node.limits.rules().is_routed_by_sender(&request.tenant) {
         let is_own = |host: &SmartHost| host.owner.as_deref() == Some(&*request.tenant);
         let own = (node.next_hops).matching(|via| via.smart_hosts().iter().any(is_own));
@@ -160,7 +162,7 @@ async fn route(node: &Explainer, request: &v1::WhyRequest) -> RouteKey {
     site.map_or(via, RouteKey::Site)
 }
 
-/// The hosts, each with what the domain's TLS policy says of it.
+/// Lists a route's hosts, each with its TLS policy requirement.
 fn hosts(via: &RouteKey) -> Vec<String> {
     let mut hosts = via.hosts();
     if let RouteKey::Site(site) = via {
@@ -172,7 +174,7 @@ fn hosts(via: &RouteKey) -> Vec<String> {
     hosts
 }
 
-/// The provider's destinations that this node knows of, and whether the list is cut.
+/// Returns the provider's destinations known to this node, and whether the list was truncated.
 fn destinations(
     sites: &SiteCache,
     via: &RouteKey,

@@ -1,4 +1,4 @@
-//! What `postroad why` says, as metrics: for known providers and smart hosts.
+//! Exports the data of `postroad why` as metrics, for known providers and smart hosts.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use crate::next_hop::ActiveNextHops;
 
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// One provider. Accounts at one smart host are added up.
+/// Gauge values for one provider. Accounts at the same smart host are summed.
 #[derive(Default)]
 struct ProviderStats {
     binding: Option<v1::Constraint>,
@@ -29,7 +29,7 @@ impl ProviderStats {
         self.binding = all.min_by_key(|constraint| constraint.kind);
     }
 
-    /// Seconds until nothing waits; infinite where nothing says when.
+    /// Estimates the seconds until the backlog is empty. Infinite if no rate is known.
     fn drain_seconds(&self, nodes: u32) -> f64 {
         let binding = self.binding.clone().unwrap_or_default();
         let measured = f64::from(self.accepted) * f64::from(nodes) / RATE_WINDOW.as_secs_f64();
@@ -44,7 +44,8 @@ impl ProviderStats {
     }
 }
 
-/// The labels `kind` and `set_by`. Replies and people's names stay out: each would make a series.
+/// Returns the labels `kind` and `set_by`. Reply texts and operator names are omitted to limit
+/// cardinality.
 fn labels(constraint: &v1::Constraint) -> (&'static str, String) {
     let kind = match constraint.kind() {
         Kind::Paused => "paused",
@@ -62,7 +63,7 @@ fn labels(constraint: &v1::Constraint) -> (&'static str, String) {
 #[derive(Default)]
 pub(super) struct Gauges {
     updated: Option<Instant>,
-    /// The providers that were shown last, each with the series that are 1.
+    /// The providers exported last time, each with the constraint labels currently set to 1.
     exported: BTreeMap<String, Option<(&'static str, String)>>,
 }
 
@@ -137,7 +138,7 @@ fn provider_stats(
             }
         }
     }
-    // One site that is down does not hold back a provider whose others take mail.
+    // A site that is down does not constrain a provider whose other sites accept mail.
     for figures in all.values_mut().filter(|one| one.accepted == 0) {
         let down = figures.down.take();
         figures.add_constraint(down);

@@ -1,4 +1,4 @@
-//! The Share stream to the control group's leader, wherever that is.
+//! Maintains the Share stream to the control group's current leader.
 
 use std::time::Duration;
 
@@ -9,19 +9,20 @@ use tonic::Code;
 
 /// The sequence of the empty report that opens a stream.
 pub(super) const FIRST_REPORT: u64 = 1;
-/// Between two tries, and before queue nodes that were too old are asked again.
+/// Delay between connection attempts. `UNSUPPORTED_RETRY_AFTER` applies to queue nodes without an
+/// allocator.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 const UNSUPPORTED_RETRY_AFTER: Duration = Duration::from_secs(5);
-/// The longest wait between two tries while no queue node answers.
+/// Maximum retry delay while no queue node responds.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
-/// How long a node may take to say whether it leads.
+/// Timeout for a node's first response, which says whether it is the leader.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) enum LinkEvent {
     Up(Stream),
     Answer(Box<v1::ShareAnswer>),
     Down,
-    /// The leader's program has no allocator.
+    /// The leader's version has no allocator.
     Unsupported,
 }
 
@@ -32,13 +33,13 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// `false`: the stream is broken, or the leader does not read.
+    /// Sends a report. Returns `false` if the stream is broken or the leader is not reading.
     pub(super) fn send(&self, report: v1::ShareReport) -> bool {
         self.reports.try_send(report).is_ok()
     }
 }
 
-/// Keeps a stream open for as long as it runs.
+/// Keeps a stream to the leader open, reconnecting as needed.
 pub(super) async fn follow(queue: QueueClient, node: String, events: mpsc::Sender<LinkEvent>) {
     let (mut turn, mut topology, mut was_up) = (0, queue.topology(), false);
     loop {
@@ -82,7 +83,7 @@ fn is_leader(queue: &QueueClient, address: &str) -> Option<bool> {
         .map(|known| known == address)
 }
 
-/// One stream, to its end. An error: it did not come about.
+/// Runs one stream until it ends. Returns an error if it could not be opened.
 async fn stream(
     queue: &QueueClient,
     address: &str,
@@ -106,7 +107,7 @@ async fn stream(
     let _ends = ended.clone().drop_guard();
     let _ = events.send(LinkEvent::Up(Stream { reports, _ends })).await;
     let mut topology = queue.topology();
-    // A leader whose machine dies closes no stream.
+    // Watch the topology too, because a leader whose machine dies does not close its streams.
     let mut leader = topology
         .borrow_and_update()
         .leader_of_group(0)

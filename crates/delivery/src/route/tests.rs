@@ -1,4 +1,4 @@
-//! What the DNS says, and where mail goes by that.
+//! Tests for deriving routes from DNS responses.
 
 use super::*;
 use rand::SeedableRng;
@@ -34,12 +34,12 @@ fn mx_response_maps_to_hosts_or_error() {
         (MxAnswer::Null, Err((true, "5.1.10"))),
         (MxAnswer::NoDomain, Err((true, "5.1.2"))),
         (MxAnswer::TempFail("SERVFAIL".into()), Err((false, "4.4.3"))),
-        // We are the backup: only the better one is left.
+        // This relay is a backup MX, so only the preferred host remains.
         (
             mx(&[(10, "a"), (20, "us.example"), (20, "c"), (30, "d")]),
             ok(&["a"]),
         ),
-        // We are the best: it would come straight back.
+        // This relay is the primary MX, so the mail would loop.
         (mx(&[(10, "us.example"), (20, "b")]), Err((true, "5.4.6"))),
     ];
     for (answer, expected) in table {
@@ -110,7 +110,7 @@ fn hops_keep_host_order_and_stop_at_own_address() {
     );
 }
 
-/// Hosts, best first, each with so many addresses; `None`: its lookup failed.
+/// Builds hosts in preference order with the given address counts. `None` is a failed lookup.
 fn found(counts: &[Option<u8>]) -> Vec<(MxHost, AddressAnswer)> {
     let one = |(number, count): (u16, &Option<u8>)| {
         let host = MxHost {
@@ -149,7 +149,8 @@ fn route_spreads_addresses_and_tracks_completeness() {
     };
     let many = Some(20);
     let nine = [1; 9].map(Some);
-    /// Addresses of each host, whether the list was cut, how many of each are kept, and whether that is all.
+    /// Address count per host, whether the host list was truncated, expected hops per host, and
+    /// whether the route is complete.
     type Case<'a> = (&'a [Option<u8>], bool, &'a [usize], bool);
     let table: &[Case<'_>] = &[
         (&[many], false, &[8], true),

@@ -1,4 +1,5 @@
-//! One look at a domain's policy: its TXT record, the queue's copy, and a fetch if one is due. A domain has one check at a time.
+//! Checks a domain's MTA-STS policy: its TXT record, the queue's copy, and a fetch if due. Each
+//! domain has at most one check running.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -19,28 +20,30 @@ use crate::http::Proxies;
 use crate::mutex::lock;
 use crate::tls::Trust;
 
-/// Lookups of TXT records and reads from the queue that are under way, and likewise fetches. Each has a socket.
+/// Maximum concurrent TXT lookups and queue reads. `MAX_CONCURRENT_FETCHES` limits fetches. Each
+/// uses a socket.
 const MAX_CONCURRENT_LOOKUPS: usize = 256;
 const MAX_CONCURRENT_FETCHES: usize = 128;
-/// How long mail waits for a TXT record. Some name servers answer only the questions that they know.
+/// Timeout for the TXT lookup. Some name servers ignore queries for unknown names.
 const TXT_TIMEOUT: Duration = Duration::from_secs(3);
-/// After a question without an answer, mail waits only [`SHORT_TXT_TIMEOUT`] for the next ones for so long.
+/// After a lookup times out, mail waits only [`SHORT_TXT_TIMEOUT`] for further lookups during this
+/// period.
 const SHORT_TIMEOUT_PERIOD_MS: u64 = 5 * 60_000;
-/// Enough for an answer that came too late the last time, and is in the name server's cache by now.
+/// Long enough for a response that was late last time and is now in the name server's cache.
 const SHORT_TXT_TIMEOUT: Duration = Duration::from_millis(300);
-/// How often the queue is asked about a domain while no fetch is due.
+/// Interval for reading a domain's policy from the queue while no fetch is due.
 const READ_INTERVAL_MS: u64 = 5 * 60_000;
-/// How soon a request that the queue did not answer is repeated.
+/// Retry delay after a failed queue request.
 const QUEUE_RETRY_MS: u64 = 60_000;
 
-/// The policies of the domains that this node has mail for.
+/// The MTA-STS policies of the domains that this node has mail for.
 pub(crate) struct Policies {
     queue: QueueClient,
     resolver: Resolver,
     proxies: Proxies,
     trust: Arc<Trust>,
     port: u16,
-    /// Ends the checks that are under way.
+    /// Cancels running checks.
     abort: CancellationToken,
     table: Mutex<Table>,
     lookups: Semaphore,
@@ -69,7 +72,8 @@ impl Policies {
         })
     }
 
-    /// The policy that holds for a domain, after a check. Cancel safe: the check goes on.
+    /// Checks and returns a domain's current policy. Cancel safe: the check continues in the
+    /// background.
     pub(crate) async fn policy_for(self: &Arc<Self>, domain: &str) -> Option<Arc<Policy>> {
         let (ready, is_new) = self.with_entry(domain, |entry, _| {
             let is_new = entry.checking.is_none();
@@ -77,7 +81,7 @@ impl Policies {
         });
         if is_new {
             let check = self.clone().check(domain.to_owned(), ready.clone());
-            // A check that is cut off releases no mail: it has not found out whether there is a policy.
+            // A cancelled check must not release mail, because the policy is still unknown.
             tokio::spawn(self.abort.clone().run_until_cancelled_owned(check));
         }
         ready.cancelled().await;
@@ -91,7 +95,7 @@ impl Policies {
         lock(&self.table).forget_unused(now_ms);
     }
 
-    /// The queue's time, in which its copies expire.
+    /// Returns cluster time, which the stored copies' expiry is based on.
     fn now_ms(&self) -> u64 {
         self.queue.view().cluster_time_ms(now()).unwrap_or_else(|| {
             let since = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -104,7 +108,7 @@ impl Policies {
         lock(&self.table).with(domain, now_ms, |entry| change(entry, now_ms))
     }
 
-    /// Cancels `ready` as soon as nothing is left that mail should wait for.
+    /// Runs a policy check. Cancels `ready` as soon as mail no longer needs to wait.
     async fn check(self: Arc<Self>, domain: String, ready: CancellationToken) {
         if let Some(due) = self.due(&domain, &ready).await {
             if !due.is_news {
@@ -127,7 +131,7 @@ impl Policies {
         }
     }
 
-    /// Asks the DNS and the queue, and says what is to be fetched after that.
+    /// Queries DNS and the queue, and returns the policy to fetch, if any.
     async fn due(&self, domain: &str, ready: &CancellationToken) -> Option<DueFetch> {
         let (reads, is_silent) = self.with_entry(domain, |entry, now_ms| {
             (entry.read_due_ms <= now_ms, now_ms < entry.silent_until_ms)
@@ -231,7 +235,7 @@ impl Policies {
         });
         let host = policy_host(domain);
         match mode {
-            // It may be an attack, so a person is told (RFC 8461 section 3.3).
+            // This may be an attack, so log a warning (RFC 8461 section 3.3).
             Some(Mode::Enforce | Mode::Testing) => {
                 tracing::warn!(host, %error, "an MTA-STS policy cannot be refreshed; keeping the previous one until it expires");
             }

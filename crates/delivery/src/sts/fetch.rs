@@ -23,23 +23,24 @@ use FetchError::{InvalidResponse, Unavailable};
 
 /// The port of policy hosts.
 pub const HTTPS_PORT: u16 = crate::config::POLICY_PORT;
-/// How long a whole fetch may take. Mail waits for it, and there is time for a second address after a silent one.
+/// Timeout for a whole fetch. Mail waits for it, but it leaves time to try a second address.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Octets of the answer's header. Content delivery networks send a few thousand.
+/// Maximum response header size. CDNs send a few thousand bytes.
 const HEADER_BYTES_MAX: usize = 64 * 1024;
 
-/// Why there is no policy. The texts speak of the policy host as "it".
+/// Why a policy could not be fetched. The messages refer to the policy host as "it".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
-    /// The host or its name server did not answer, or asks to come back later.
+    /// A temporary failure: the host or its name server did not respond, or asked to retry later.
     #[error("{0}")]
     Unavailable(String),
-    /// The answer is wrong, and stays so until the domain's owner corrects it.
+    /// An invalid response, which persists until the domain's owner fixes it.
     #[error("{0}")]
     InvalidResponse(String),
 }
 
-/// Fetches the policy of `domain`, whatever its TXT record says. `port` is [`HTTPS_PORT`] outside tests.
+/// Fetches the policy of `domain`, whatever its TXT record says. `port` is [`HTTPS_PORT`] outside
+/// tests.
 ///
 /// # Errors
 /// See [`FetchError`].
@@ -122,8 +123,9 @@ async fn request_policy(
     parse_response(sender.send_request(request).await.map_err(no_http)?).await
 }
 
-/// The addresses that may be called. Private ones may, like those of MX hosts, because domains within a company have them. Nothing but a
-/// handshake reaches a server that has no certificate for the policy host.
+/// Returns the addresses that may be contacted. Private ones are allowed, as for MX hosts, because
+/// internal domains use them. A server without a certificate for the policy host only sees a
+/// handshake.
 fn allowed_addresses(answer: AddressAnswer) -> Result<Vec<IpAddr>, FetchError> {
     let mut addresses = match answer {
         AddressAnswer::Found(addresses) => addresses,
@@ -155,7 +157,7 @@ async fn parse_response(response: Response<Incoming>) -> Result<Policy, FetchErr
         _ if status.is_server_error() => return Err(Unavailable(status_text)),
         _ => return Err(InvalidResponse(status_text)),
     }
-    // So that a page which a stranger can place on the host is no policy (RFC 8461 section 3.2).
+    // Prevents user-uploaded pages on the host from being taken as a policy (RFC 8461 section 3.2).
     let field = response.headers().get(CONTENT_TYPE);
     let media_type = field.and_then(|field| field.to_str().ok()?.split(';').next());
     if !media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("text/plain")) {

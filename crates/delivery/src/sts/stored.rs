@@ -1,4 +1,5 @@
-//! The queue's copy of a policy: one record for each domain, which expires with the policy. A stored format without records has no copies.
+//! Stores MTA-STS policies in the queue, as one record per domain that expires with the policy.
+//! Nothing is stored if the cluster's format does not support records.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use proto::client::{CallError, RECORD_VALUE_MAX};
 use proto::{QueueClient, v1};
 use tls_policy::cache::FetchedPolicy;
 
-/// How long mail waits for the copy. A shard elects a new leader within this time.
+/// Timeout for reading the stored policy. A shard elects a new leader within this time.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn key(domain: &str) -> Bytes {
@@ -19,7 +20,7 @@ fn count_failure(operation: &'static str) {
         .increment(1);
 }
 
-/// The copy, if there is one that can be read.
+/// Reads a domain's stored policy, if there is a decodable one.
 pub(super) async fn read(
     queue: &QueueClient,
     domain: &str,
@@ -40,7 +41,7 @@ pub(super) async fn read(
     Ok(record.and_then(|record| FetchedPolicy::decode(&record.value)))
 }
 
-/// Replaces the copy. `false`: that failed, and may work later.
+/// Stores a domain's policy. Returns `false` if that failed and should be retried.
 pub(super) async fn write(queue: &QueueClient, domain: &str, fetched: &FetchedPolicy) -> bool {
     let (records, key) = (queue.records(), key(domain));
     if !records.available() {

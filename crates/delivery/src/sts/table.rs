@@ -1,30 +1,31 @@
-//! What this node knows of each domain's policy, within a bound of memory. What it drops is read from the queue again.
+//! A size-bounded in-memory cache of MTA-STS policies. Evicted entries are reloaded from the queue.
 
 use std::collections::HashMap;
 
 use tls_policy::cache::PolicyCacheEntry;
 use tokio_util::sync::CancellationToken;
 
-/// Octets of the whole table: room for 200,000 domains.
+/// Maximum size of the table in bytes, enough for 200,000 domains.
 const TABLE_BYTES_MAX: usize = 64 << 20;
-/// Octets that a domain takes beside its policy, and a pattern beside its text.
+/// Overhead in bytes per domain. `PATTERN_BYTES` is the overhead per MX pattern.
 const ENTRY_BYTES: usize = 320;
 const PATTERN_BYTES: usize = 32;
-/// A domain without a policy is forgotten when it had no mail for so long.
+/// A domain without a policy is evicted after this long without mail.
 const UNUSED_TTL_MS: u64 = 15 * 60_000;
 
-/// One domain. Times are milliseconds since 1970.
+/// The cache entry for one domain. Times are Unix milliseconds.
 #[derive(Debug, Default)]
 pub(super) struct Entry {
     pub(super) cached: PolicyCacheEntry,
-    /// A check is under way. It cancels this when mail need not wait for it any longer.
+    /// Set while a check is running. Cancelled when mail no longer needs to wait for it.
     pub(super) checking: Option<CancellationToken>,
     pub(super) used_ms: u64,
     /// When to ask the queue next for a policy that another node has fetched.
     pub(super) read_due_ms: u64,
-    /// When to try again to give the queue the policy that it lacks.
+    /// When to next try storing the policy in the queue.
     pub(super) write_due_ms: Option<u64>,
-    /// Mail waits only briefly for the TXT record before this time, because the last question went unanswered.
+    /// Until this time, mail waits only briefly for the TXT record, because the last lookup timed
+    /// out.
     pub(super) silent_until_ms: u64,
 }
 
@@ -39,12 +40,12 @@ impl Entry {
 #[derive(Debug, Default)]
 pub(super) struct Table {
     entries: HashMap<Box<str>, Entry>,
-    /// Counted anew whenever entries are dropped.
+    /// Estimated size, recomputed after each eviction.
     size_bytes: usize,
 }
 
 impl Table {
-    /// Gives `change` the domain's entry, which is made if there is none.
+    /// Calls `change` with a domain's entry, creating it if needed.
     pub(super) fn with<T>(
         &mut self,
         domain: &str,
@@ -72,7 +73,7 @@ impl Table {
         });
     }
 
-    /// Drops half of the domains: first those without a policy, then those whose last mail is longest ago.
+    /// Evicts half of the domains: first those without a policy, then the least recently used.
     fn evict_half(&mut self, now_ms: u64) {
         let worth = |entry: &Entry| (entry.cached.current(now_ms).is_some(), entry.used_ms);
         let mut all: Vec<_> = self.entries.values().map(worth).collect();

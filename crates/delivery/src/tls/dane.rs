@@ -1,4 +1,4 @@
-//! The handshake with a host that has TLSA records.
+//! Verifies server certificates against TLSA records (DANE).
 
 use std::sync::Arc;
 
@@ -12,13 +12,13 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tls_client::signature;
 use tls_policy::dane::Dane;
 
-/// `base` with these records in the place of its CAs.
+/// Returns a copy of `base` that verifies against these TLSA records instead of CAs.
 pub(super) fn config(base: &ClientConfig, dane: Arc<Dane>) -> Arc<ClientConfig> {
     let algorithms = base.crypto_provider().signature_verification_algorithms;
     let verifier = Arc::new(Verifier { dane, algorithms });
     let mut config = base.clone();
     config.dangerous().set_certificate_verifier(verifier);
-    // A resumed session shows no certificate.
+    // A resumed session presents no certificate.
     config.resumption = Resumption::disabled();
     Arc::new(config)
 }

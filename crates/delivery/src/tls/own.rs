@@ -1,4 +1,4 @@
-//! The certificate by which a next hop knows this relay.
+//! This relay's TLS client certificate.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,8 @@ use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, SignatureScheme};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
-/// For one connection. Nothing of its session is kept for another one, which may be another account's.
+/// A client certificate for one connection. Sessions are never resumed, since another connection
+/// may belong to another account.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientCertificate {
     resolver: Arc<CertResolver>,
@@ -20,12 +21,12 @@ pub(crate) struct ClientCertificate {
 #[derive(Debug)]
 struct CertResolver {
     certificate: Arc<CertifiedKey>,
-    /// The host asked for one.
+    /// Whether the host requested a client certificate.
     requested: AtomicBool,
 }
 
 impl ResolvesClientCert for CertResolver {
-    /// Whatever CAs the host names: people name those that they know, and leave others out that it takes too.
+    /// Ignores the host's CA list, because servers often accept CAs that they do not list.
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         self.requested.store(true, Ordering::Relaxed);
         Some(self.certificate.clone())
@@ -37,8 +38,10 @@ impl ResolvesClientCert for CertResolver {
 }
 
 impl ClientCertificate {
+    /// Loads a client certificate.
+    ///
     /// # Errors
-    /// The certificate cannot be used, as what follows the name of its Secret.
+    /// The certificate is unusable. The text is phrased to follow the Secret's name.
     pub(super) fn new(body: &CertificateBody) -> Result<ClientCertificate, &'static str> {
         let der = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(body.key.clone()));
         let provider = aws_lc_rs::default_provider();
@@ -59,7 +62,7 @@ impl ClientCertificate {
         Ok(ClientCertificate { resolver })
     }
 
-    /// A copy of `known` that shows this certificate.
+    /// Returns a copy of `known` that presents this certificate.
     pub(super) fn config(&self, known: &ClientConfig) -> Arc<ClientConfig> {
         let mut config = known.clone();
         config.client_auth_cert_resolver = self.resolver.clone();
@@ -67,7 +70,7 @@ impl ClientCertificate {
         Arc::new(config)
     }
 
-    /// The host has seen it.
+    /// Returns whether the certificate was presented to the host.
     pub(crate) fn was_presented(&self) -> bool {
         self.resolver.requested.load(Ordering::Relaxed)
     }

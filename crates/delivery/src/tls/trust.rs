@@ -23,21 +23,21 @@ impl Trust {
         Trust { configured, cache }
     }
 
-    /// For HTTPS and other connections to which only the pool's bundle applies. While it is
-    /// missing, they trust less.
+    /// Returns the TLS clients for HTTPS and other connections that use only the pool's bundle. If
+    /// it is missing, only the base CAs are trusted.
     pub(crate) fn for_pool(&self) -> TlsClients {
         let name = self.configured.settings().ca;
         let bundle = name.and_then(|name| self.bundle(name).ok());
         self.cache.get(bundle.as_slice())
     }
 
-    /// For a connection to this host.
+    /// Returns the TLS clients for a connection to a hop.
     pub(super) fn for_hop(&self, hop: &Hop) -> Result<TlsClients, MissingCa> {
         Ok(self.cache.get(&self.bundles(hop)?))
     }
 
-    /// The bundles that a connection to this host depends on. The pool's counts only where a CA
-    /// must vouch for the host, so other mail does not wait for it.
+    /// Returns the CA bundles that a connection to a hop depends on. The pool's is included only if
+    /// the certificate must chain to a CA, so other mail does not wait for it.
     pub(crate) fn bundles(&self, hop: &Hop) -> Result<Vec<CaBundle>, MissingCa> {
         let needs_ca = checks_certificate(hop) && !matches!(hop.demand, TlsRequirement::Dane(_));
         let pool = needs_ca.then(|| self.configured.settings().ca).flatten();
@@ -52,7 +52,8 @@ impl Trust {
     }
 }
 
-/// A login always does, whatever is declared: a password is shown only to the host that it is for.
+/// Returns whether a hop's certificate must be verified. Always true with a login, so that a
+/// password is sent only to the intended host.
 pub(super) fn checks_certificate(hop: &Hop) -> bool {
     hop.login.is_some() || matches!(hop.tls, TlsPolicy::Required | TlsPolicy::Implicit)
 }

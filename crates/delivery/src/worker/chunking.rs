@@ -1,4 +1,4 @@
-//! Hosts that announce CHUNKING (RFC 3030) and fail at BDAT get DATA instead.
+//! Falls back to DATA for hosts that advertise CHUNKING (RFC 3030) but fail at BDAT.
 
 use smtp::client::{Outcome, Stage};
 
@@ -7,8 +7,8 @@ use crate::clock::now;
 use crate::connection::Connection;
 
 impl Worker {
-    /// Learns from a transaction whether BDAT works with its host. `true`: the host refused the command and not the message, which may go
-    /// with DATA at once.
+    /// Records whether BDAT failed in a transaction. Returns `true` if the host rejected the
+    /// command rather than the message, so that it may be resent with DATA immediately.
     pub(super) fn should_retry_with_data(
         &self,
         connection: &Connection,
@@ -22,7 +22,8 @@ impl Worker {
         let code = sent.reply.as_ref().map(|reply| reply.code);
         // Errors of syntax and sequence (RFC 5321 section 4.2.2).
         let is_refused = matches!(code, Some(500..=504));
-        // A host that fell silent may have taken the message: that is retried like any other such outcome.
+        // A host that stopped responding may have accepted the message, so it is retried like any
+        // ambiguous outcome.
         if is_refused || code.is_none() {
             let hop = &connection.hop;
             self.parts.habits.note_failed_chunking(hop.address, now());

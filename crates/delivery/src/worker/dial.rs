@@ -1,4 +1,4 @@
-//! From a hop to a connection over which a transaction can start.
+//! Connects to a hop and brings the session to the point where a transaction can start.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,9 +19,11 @@ use crate::route::Hop;
 use crate::{demands, guard, tls};
 
 impl Worker {
-    /// Connects and speaks until the first transaction could start. A host with which opportunistic TLS fails is spoken to in
-    /// clear over a new connection: mail that TLS cannot protect from an attacker anyway must not wait for it. That connection
-    /// is for what waits now; the next one tries TLS again.
+    /// Connects and runs the session until a transaction can start.
+    ///
+    /// If opportunistic TLS fails, reconnects in plaintext, since it offers no protection against
+    /// an attacker anyway. That connection serves only the mail waiting now; the next one tries TLS
+    /// again.
     pub(super) async fn dial(&self, hop: &Hop) -> Result<Connection, Box<v1::RecipientResult>> {
         let catalog = self.parts.configured.catalog.borrow().clone();
         let test_domain = self.parts.configured.config.test_domain;
@@ -68,7 +70,7 @@ impl Worker {
         Ok(connection)
     }
 
-    /// Remembers a host with TLS, and says so when mail goes in clear where that is not expected.
+    /// Remembers that a host supports TLS, or flags an unexpected plaintext connection.
     fn note_tls(&self, connection: &mut Connection) {
         let (hop, habits) = (&connection.hop, &self.parts.habits);
         if !connection.tls.is_empty() {
@@ -86,7 +88,7 @@ impl Worker {
         }
     }
 
-    /// `no_tls`: why TLS failed just before, if it did.
+    /// Makes one connection attempt. `no_tls` is the preceding TLS failure, if any.
     pub(super) async fn dial_once(
         &self,
         hop: &Hop,
@@ -187,16 +189,18 @@ impl Worker {
     }
 }
 
-/// No SMTP session with a host, and the result to report; with TLS as the cause, also a text about it.
+/// A failure to establish an SMTP session, with the result to report. TLS failures also carry a
+/// description.
 pub(super) enum SessionError {
     Tls(Box<v1::RecipientResult>, String),
-    /// It does not take our login, and would not take it again.
+    /// The host rejected the login and would do so again.
     Login(Box<v1::RecipientResult>),
     Other(Box<v1::RecipientResult>),
 }
 
 impl SessionError {
-    /// The result under a domain's policy. A host that has not proved who it is cannot return mail, whatever it says.
+    /// Returns the result adjusted for the domain's TLS policy. An unauthenticated host can never
+    /// cause a bounce.
     fn apply_tls_policy(self, demand: &TlsRequirement) -> Box<v1::RecipientResult> {
         let is_about_tls = matches!(self, SessionError::Tls(..));
         let mut result = self.into_result();
@@ -231,8 +235,8 @@ fn unreachable_error(hop: &Hop, start: Instant, text: &str) -> SessionError {
     }))
 }
 
-/// Of two hosts' failures the one to report: a host that spoke, then one that was reached; a host that defers outweighs one
-/// that fails, for it may still take the mail.
+/// Chooses which of two hosts' failures to report. Prefers a deferral, since that host may still
+/// accept the mail, then a host that replied, then one that was reached.
 pub(super) fn failure_to_report(
     before: Option<v1::RecipientResult>,
     now: v1::RecipientResult,

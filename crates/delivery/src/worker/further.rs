@@ -1,5 +1,5 @@
-//! What one transaction leaves of an item: recipients for whom the host wants another one, and those that another host may
-//! take.
+//! Continues an attempt after a transaction: further transactions with the same host, and other
+//! hosts.
 
 use proto::v1;
 
@@ -9,14 +9,16 @@ use crate::clock::now;
 use crate::connection::Connection;
 use crate::route::{Hop, Route};
 
-/// MX hosts that may say "later" to one message in one attempt, as in Postfix. A third one would say the same, and count it.
+/// Maximum MX hosts that may defer a message in one attempt, as in Postfix. A third would also
+/// defer it, and count the attempt.
 const DEFERRING_HOSTS_MAX: usize = 2;
-/// Attempts after which all hosts are asked: the best ones may be broken for good.
+/// After this many attempts, all hosts are tried, because the preferred ones may be permanently
+/// broken.
 const ATTEMPTS_BEFORE_ALL_HOSTS: u32 = 2;
 
 impl Worker {
-    /// Sends one item in as many transactions as the host needs, one right after the other
-    /// (RFC 5321 section 4.5.3.1.10). `Some(used)`: the connection is over.
+    /// Sends an item in as many consecutive transactions as the host needs (RFC 5321 section
+    /// 4.5.3.1.10). Returns `Some(used)` if the connection has ended.
     pub(super) async fn attempt(
         &mut self,
         connection: &mut Connection,
@@ -41,10 +43,11 @@ impl Worker {
         over
     }
 
-    /// Offers an item that no host has taken yet to the other ones, each over a connection of its own, while the one to
-    /// `route.hops[at]` stands and serves the next hop: what is wrong is more often about one mail than about a host. A host with
-    /// several addresses is one host (RFC 5321 section 5.1: "multihoming"): it would give the same answer at each of them, and
-    /// a greylist or a rate counts each asking.
+    /// Offers an undelivered item to the other hosts, each on its own connection. The connection to
+    /// `route.hops[at]` stays open, since the problem is more often the message than the host.
+    ///
+    /// A host with several addresses is tried once (RFC 5321 section 5.1, "multihoming"). Each
+    /// address would give the same reply, and greylists and rate limits count every attempt.
     pub(super) async fn try_other_hosts(
         &mut self,
         mut work: DeliveryItem,
@@ -54,7 +57,7 @@ impl Worker {
     ) {
         let hops = &route.hops;
         let mut tried: Vec<&Hop> = hops.get(at).into_iter().collect();
-        // One that was asked said nothing of the mail itself.
+        // Whether some host that was tried gave no verdict on the message.
         let mut in_doubt = false;
         let mut deferring = usize::from(attempt::host_deferred(&results) && self.message_judged);
         for hop in hops.get(at + 1..).unwrap_or_default() {
@@ -95,7 +98,7 @@ impl Worker {
                         tried.push(hop);
                         (again, Some(host_results))
                     }
-                    // Lost under the item: what the host before it said is the better answer.
+                    // The connection was lost, so keep the previous host's results.
                     (None, Some((again, host_results))) => {
                         if attempt::host_deferred(&host_results) {
                             tried.push(hop);
@@ -110,7 +113,7 @@ impl Worker {
             );
             (work, results) = (again, attempt::merge(results, host_results));
         }
-        // Hosts before `at` were passed over because they could not be reached, others had no place on the route.
+        // Hosts before `at` were unreachable, and others may not have fit in the route.
         let was_asked = |hop: &Hop| tried.iter().any(|host| host.is_same_host(hop));
         if in_doubt || !route.is_complete || !hops.iter().all(was_asked) {
             attempt::defer_local_rejections(&mut results);
@@ -122,15 +125,15 @@ impl Worker {
         }
     }
 
-    /// What a host said at the address of `tried` holds at that of `hop` too. One that refuses this relay may take it at an address of
-    /// the other family: large receivers refuse IPv6 senders whose address has no name in the DNS.
+    /// Returns whether a reply from `tried` also applies to `hop`. A setup rejection may not apply
+    /// to the other address family: large receivers reject IPv6 senders without reverse DNS.
     fn reply_applies_to(&self, tried: &Hop, hop: &Hop) -> bool {
         let same_family = tried.address.is_ipv4() == hop.address.is_ipv4();
         tried.is_same_host(hop) && (same_family || !self.setup_rejected)
     }
 
-    /// Where to connect for an item that lost its connection to `hops[at]`: there once more (`again`) if that had served
-    /// others or may do better now, else at the next address, or, where the host said itself why, at the next host.
+    /// Returns the index of the hop to try after an item lost its connection to `hops[at]`: the
+    /// same one if `again`, the next host if this one deferred, and otherwise the next address.
     pub(super) fn next_hop_after_loss(&self, hops: &[Hop], at: usize, again: bool) -> usize {
         if again {
             return at;
@@ -145,9 +148,9 @@ impl Worker {
     }
 }
 
-/// Where to connect after no session came about with `hops[at]`. "Later" holds for the whole host: it is not asked at its other
-/// addresses, and no password that it refused is shown there. "No" may be about the address: large receivers refuse those of IPv6 that have
-/// no name.
+/// Returns the index of the hop to try after failing to get a session with `hops[at]`. A 4xx reply
+/// or a rejected login skips the host's other addresses. A 5xx reply may be address-specific: large
+/// receivers reject IPv6 senders without reverse DNS.
 pub(super) fn next_hop_after_failure(
     hops: &[Hop],
     at: usize,

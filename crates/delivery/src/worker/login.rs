@@ -1,4 +1,4 @@
-//! Connections to smart hosts that want a login.
+//! Connects to smart hosts that require authentication.
 
 use std::path::Path;
 
@@ -16,7 +16,7 @@ use crate::route::Hop;
 use crate::tls;
 
 impl Worker {
-    /// Connects and logs in. What was refused lately is not tried again yet.
+    /// Connects and authenticates, unless the login is in backoff after a recent rejection.
     pub(super) async fn dial_and_log_in(
         &self,
         hop: &Hop,
@@ -29,7 +29,7 @@ impl Worker {
         let starttls = tls::starttls(hop);
         let mut login = self.login(hop, declared).await?;
         let mut dialed = self.dial_once(hop, starttls, "", Some(&login)).await;
-        // The secret may have changed meanwhile, and a token may be taken back before its time.
+        // Retry once: the Secret may have changed, or the token may have been revoked early.
         if matches!(dialed, Err(SessionError::Login(_)))
             && (!logins.is_current(&login) || logins.discard_token(&login).await)
         {

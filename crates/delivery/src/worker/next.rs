@@ -12,13 +12,15 @@ use crate::connection::{Connection, Event};
 use crate::next_hop::SendPermit;
 use crate::route::Route;
 
-/// How long a connection stays silent while its mail waits for a permit. Hosts wait five minutes by RFC 5321, and many only one.
+/// Maximum idle time for a connection whose mail is waiting for a permit. RFC 5321 has hosts wait
+/// five minutes, but many wait only one.
 const PERMIT_WAIT_MAX: Duration = Duration::from_secs(45);
-/// How long a new connection waits for its first message while its slot is wanted elsewhere.
+/// How long a new connection may wait for its first message while its slot is being reassigned.
 const FIRST_MESSAGE_GRACE: Duration = Duration::from_secs(5);
 
 impl Worker {
-    /// Serves items until there are none for a while. The session has asked for the next transaction.
+    /// Delivers items until the connection is idle or must be replaced. The session must be ready
+    /// for a transaction.
     pub(super) async fn serve(
         &mut self,
         mut connection: Connection,
@@ -42,7 +44,7 @@ impl Worker {
             };
             let Some(work) = work else {
                 if !worn {
-                    // What comes from now on must not wait for the reply to QUIT, which may be long in coming.
+                    // Deregister first, so that new mail does not wait for a slow reply to QUIT.
                     self.deregister();
                 }
                 quit(connection).await;
@@ -56,7 +58,7 @@ impl Worker {
             if let Some((work, results)) = self.next_host_item.take() {
                 let has_others = route.hops.len() > at + 1;
                 if has_others && self.next_hop.needs_slots() {
-                    // The other hosts are asked in this connection's slot.
+                    // Close this connection, so that the other hosts can be tried in its slot.
                     if over.is_none() {
                         quit(connection).await;
                     } else {
@@ -78,7 +80,7 @@ impl Worker {
         }
     }
 
-    /// The next item that may be begun; `None` when the connection is to be closed.
+    /// Waits for the next item that may start. Returns `None` if the connection should close.
     async fn next_work(
         &mut self,
         connection: &mut Connection,
@@ -105,7 +107,7 @@ impl Worker {
                 return None;
             }
             self.next_hop.set_idle(true, now());
-            // Its mail may go to others meanwhile.
+            // Recheck periodically, because other connections may take the waiting mail.
             let until = until.min(now() + idle);
             let event = connection.next(async {
                 tokio::select! {
@@ -117,7 +119,7 @@ impl Worker {
             });
             let event = event.await;
             self.next_hop.set_idle(false, now());
-            // Closed by the other end.
+            // Any event other than an interrupt means that the host closed the connection.
             if self.is_outdated(connection) || !matches!(event, Event::Interrupted) {
                 return None;
             }
@@ -157,7 +159,8 @@ impl Worker {
         }
     }
 
-    /// Leave for one transaction. An item's first one has it already. `None`: there is none in time, and the item waits in the queue.
+    /// Gets the send permit for a transaction. An item's first transaction already has one. Returns
+    /// `None` if none arrives in time, and the item goes back to the queue.
     pub(super) async fn with_send_permit(
         &mut self,
         work: DeliveryItem,

@@ -1,4 +1,4 @@
-//! What becomes of an item when a transaction has ended.
+//! Handles an item after a transaction ends.
 
 use lease::transaction::{NextStep, TransactionEnd};
 use lease::{StopReason, outcomes};
@@ -12,14 +12,14 @@ use crate::clock::now;
 use crate::connection::{Connection, Event};
 use crate::route::Hop;
 
-/// Why the final dot was held back.
+/// Why the final dot was not sent.
 pub(super) enum AbortReason {
     Stop(StopReason),
     LocalError(String),
 }
 
 impl Worker {
-    /// A transaction has its outcome, or was `stopped`: what becomes of its item.
+    /// Decides what happens to an item after its transaction completed or was `stopped`.
     pub(super) fn handle_transaction_end(
         &mut self,
         mut work: DeliveryItem,
@@ -74,7 +74,7 @@ impl Worker {
         if let Some(ruling) = ruling {
             ruling.apply(&mut results, &work, hop, &self.parts);
         }
-        // A known provider's hosts all ask the same mail store.
+        // A known provider's hosts share one mail store, so one reply speaks for all.
         let applies_to_all_hosts =
             self.next_hop.via.provider().is_some() && self.message_judged && !self.setup_rejected;
         let applies_to_all_hosts =
@@ -100,8 +100,8 @@ impl Worker {
         }
     }
 
-    /// The smart host refused the null sender: the transaction is repeated with an address. Until
-    /// then the refusal counts as a deferral, so that a crash loses no bounce.
+    /// Repeats a transaction with a sender address after the smart host rejected the null sender.
+    /// Until then the rejection counts as a deferral, so that a crash loses no bounce.
     pub(super) fn retry_with_sender(
         &mut self,
         mut work: DeliveryItem,
@@ -123,7 +123,8 @@ impl Worker {
         }
     }
 
-    /// After an outcome: `None` when the connection may serve another item.
+    /// Drives the session after a transaction. Returns `None` if the connection can serve another
+    /// item.
     pub(super) async fn finish_transaction(
         &self,
         connection: &mut Connection,
@@ -131,7 +132,7 @@ impl Worker {
     ) -> Option<bool> {
         loop {
             match connection.next(std::future::pending()).await {
-                // An item on its way elsewhere (421) does not come back over this connection.
+                // Do not reuse this connection for an item that must go elsewhere (421).
                 Event::Ask(Question::Next)
                     if self.reconnect_item.is_none() && !self.is_throttled =>
                 {
@@ -144,7 +145,7 @@ impl Worker {
         }
     }
 
-    /// May the final dot be sent? Written down first.
+    /// Verifies the body and the lease, and journals the final dot before it is sent.
     pub(super) fn pass_dot(
         &self,
         work: &DeliveryItem,

@@ -11,7 +11,8 @@ use crate::connection::Connection;
 use crate::outcomes::after_panic;
 
 impl Worker {
-    /// A panic outside a transaction is due to the next hop, so it defers all that waits for it.
+    /// Runs the worker. A panic outside a transaction is blamed on the next hop, so all its waiting
+    /// items are deferred.
     pub(super) async fn serve_catching_panics(&mut self) {
         if AssertUnwindSafe(self.connect_and_serve())
             .catch_unwind()
@@ -27,7 +28,7 @@ impl Worker {
         }
     }
 
-    /// A panic defers this item and ends the connection.
+    /// Runs a transaction. A panic defers the item and ends the connection.
     pub(super) async fn transact_catching_panics(
         &mut self,
         connection: &mut Connection,

@@ -1,4 +1,4 @@
-//! The parts of a node that its workers use.
+//! The node components that workers use.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::site::SiteCache;
 use crate::suspects::Suspects;
 use crate::tls::NextHopTls;
 
-/// See the module.
+/// The node components shared by all workers.
 pub(crate) struct Parts {
     pub(crate) configured: Arc<LiveConfig>,
     pub(crate) lifecycle: Lifecycle,
@@ -45,7 +45,7 @@ pub(crate) struct Parts {
     pub(crate) returned: Arc<FeedbackHandler>,
     pub(crate) suppressions: Arc<Checker>,
 
-    // For what follows.
+    // For handling results.
     pub(crate) outcomes: Arc<Outcomes>,
     pub(crate) limits: Arc<Limits>,
     pub(crate) dispatcher: Arc<Dispatcher>,

@@ -1,4 +1,5 @@
-//! The reply rules: what a refusal means for the provider's other mail, and for its own recipient where a rule says so.
+//! Applies reply rules, which let a rejection throttle the provider's other mail or change the
+//! recipient's verdict.
 
 use events::Reason;
 use mail::EnhancedCode;
@@ -12,24 +13,25 @@ use crate::clock::now;
 use crate::route::Hop;
 use crate::suppress;
 
-/// Octets of a reply that other nodes and people are told.
+/// Maximum bytes of a reply shared with other nodes and operators.
 const REPLY_BYTES_MAX: usize = 200;
-/// Attempts of a message after which it no longer comes back early: a refusal may be about this very message after all.
+/// After this many attempts a message is no longer retried early, because the rejection may be
+/// about the message itself.
 const EARLY_ATTEMPTS_MAX: u32 = 2;
 
-/// What a refusal of a connection led to.
+/// The throttling effect of a rejection.
 pub(super) enum ThrottleEffect {
     No,
-    /// The provider has enough connections, at its other hosts too.
+    /// The provider's connection limit is reached, across all its hosts.
     TooManyConnections,
     Throttled,
 }
 
-/// Verdicts that rules change, by recipient.
+/// Reply rule actions that override verdicts, by recipient.
 pub(super) struct VerdictOverrides(Vec<(u32, ReplyAction)>);
 
 impl VerdictOverrides {
-    /// Somebody's mail is returned, so no other connection is tried.
+    /// Returns whether any recipient is bounced, in which case no other connection is tried.
     pub(super) fn is_final(&self) -> bool {
         let returns = |(_, action): &(u32, ReplyAction)| {
             matches!(action, ReplyAction::Return | ReplyAction::Suppress)
@@ -75,7 +77,7 @@ impl VerdictOverrides {
 }
 
 impl Worker {
-    /// Applies the rules to the refusals of a transaction.
+    /// Applies the reply rules to a transaction's rejections.
     pub(super) fn apply_reply_rules(
         &mut self,
         work: &DeliveryItem,
@@ -92,7 +94,7 @@ impl Worker {
         let names = sender.chain(recipients).chain([&*hop.host]);
         let names = self.parts.limits.rules().pacing.echoed_names(names);
         let mut ruling = Vec::new();
-        // A host that took the message for somebody has no quarrel with the pace.
+        // A host that accepted the message for any recipient is not throttling.
         let mut throttle_handled = attempt::any_accepted(outcome);
         for (recipient, refusal) in refused {
             let Some(reply) = &refusal.reply else {
@@ -121,7 +123,7 @@ impl Worker {
                 ReplyAction::Return | ReplyAction::Suppress => {
                     ruling.push((recipient.recipient, rule.action))
                 }
-                // Whether a reply returns mail is otherwise the business of the table in `smtp`.
+                // For built-in rules, the table in `smtp` decides whether a reply bounces.
                 action if !rule.built_in => ruling.push((recipient.recipient, action)),
                 _ => {}
             }
@@ -129,7 +131,7 @@ impl Worker {
         Some(VerdictOverrides(ruling))
     }
 
-    /// The same where no session came about. Nobody's mail was offered.
+    /// Applies the reply rules to a rejected session, in which no mail was offered.
     pub(super) fn apply_session_reply_rules(
         &mut self,
         failure: &v1::RecipientResult,
@@ -137,7 +139,7 @@ impl Worker {
         let (code, enhanced) = (failure.code as u16, EnhancedCode::parse(&failure.enhanced));
         let host = [&*failure.remote_host];
         let names = self.parts.limits.rules().pacing.echoed_names(host);
-        // A refused login is known without a connection, and says nothing of the pace.
+        // A cached login failure involves no connection and says nothing about throttling.
         let rule = self
             .matching_rule(&names, code, enhanced, &failure.text)
             .filter(|_| !failure.never_reached);
@@ -147,7 +149,8 @@ impl Worker {
         }
     }
 
-    /// One item goes back with the refusal, so that a person sees it. The others wait for the pause.
+    /// Defers one item with the throttling reply, so that operators can see it. The others wait for
+    /// the pause to end.
     pub(super) fn defer_throttled(&mut self, failure: &v1::RecipientResult) {
         let carried = self.reconnect_item.take().map(|(work, _)| work);
         if let Some(work) = carried.or_else(|| self.next_hop.pop()) {
@@ -159,7 +162,7 @@ impl Worker {
         }
     }
 
-    /// The item met a request for patience. It is tried again as soon as the provider takes mail.
+    /// Schedules a throttled item for retry as soon as the provider accepts mail.
     pub(super) fn retry_when_accepting(&self, work: &DeliveryItem) {
         if work.handout.attempts < EARLY_ATTEMPTS_MAX {
             self.next_hop.track_unattempted(work);
@@ -188,7 +191,8 @@ impl Worker {
         Some(rule)
     }
 
-    /// Tells this node and the allocator. `tenant` and `recipient`: of whose mail it was said.
+    /// Signals throttling to this node and the allocator. `tenant` and `recipient` identify the
+    /// mail that was rejected.
     fn signal(
         &mut self,
         rule: &ReplyRule,
@@ -201,13 +205,13 @@ impl Worker {
             ReplyAction::SlowDown => (v1::SignalKind::SlowDown, ""),
             ReplyAction::PauseProvider => (v1::SignalKind::Pause, ""),
             ReplyAction::PauseSender if !tenant.is_empty() => (v1::SignalKind::Pause, tenant),
-            // Of a single site, each node's window learns that.
+            // For a single site, each node's connection window learns the limit.
             ReplyAction::FewerConnections if via.provider().is_some() => {
                 (v1::SignalKind::FewerConnections, "")
             }
             _ => return ThrottleEffect::No,
         };
-        // Other tenants see it in `queue list`.
+        // Mask the address, because other tenants see the reply in `queue list`.
         let reply = mail::AddressDetail::Domain
             .redact_reply(reply, recipient)
             .replace('\n', " ");

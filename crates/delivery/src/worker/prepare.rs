@@ -1,4 +1,5 @@
-//! What goes over a connection for one item: signatures, then the message in the form that the next hop takes.
+//! Prepares an item for sending: its signatures and the message in a form that the next hop
+//! accepts.
 
 use bytes::Bytes;
 use mail::ReversePath;
@@ -14,23 +15,23 @@ use crate::form::MessageForm;
 use crate::header_edit::{Editor, HeaderEdit};
 use crate::{dkim, guard, null_sender, reach};
 
-/// One transaction's worth.
+/// Everything needed to run one transaction.
 pub(super) struct PreparedTransaction {
     pub(super) transaction: Transaction,
-    /// Fields that go before the message, if there are any.
+    /// Header fields to prepend, if any.
     pub(super) fields: Option<Bytes>,
     pub(super) body: Body,
-    /// Each piece of `body` passes through it.
+    /// Edits the header as chunks of `body` pass through.
     pub(super) editor: Editor,
-    /// Of the keys that signed.
+    /// Selectors of the DKIM keys that signed.
     pub(super) selectors: Vec<String>,
-    /// It has the null sender, and may be sent from another address if that is refused.
+    /// Whether the null sender may be replaced with an address if the host rejects it.
     pub(super) has_substitute: bool,
 }
 
 impl Worker {
-    /// Everything that a transaction needs, or the result of an item that cannot be sent now. That is no host's doing: the connection
-    /// may serve the next one.
+    /// Prepares a transaction, or returns the result for an item that cannot be sent now. Such a
+    /// failure is not the host's fault, so the connection stays usable.
     pub(super) async fn prepare(
         &self,
         connection: &Connection,
@@ -94,7 +95,7 @@ impl Worker {
                 path.map_err(|error| hold("4.3.5", &format!("the smart host's sender: {error}")))?;
             let mut body = Body::new(work, &form);
             let mut editor = Editor::new(edit.clone());
-            // A trial run over the header, for the size.
+            // Do a dry run over the header to compute the size.
             while !editor.is_done() {
                 let (piece, last) = body.next(queue, work).await.map_err(unread)?;
                 let read = piece.len() as u64;

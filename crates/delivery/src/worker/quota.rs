@@ -1,4 +1,4 @@
-//! Recipients of the day, for smart hosts that take a limited number.
+//! Enforces smart hosts' daily recipient quotas in a worker.
 
 use std::collections::HashSet;
 
@@ -11,7 +11,7 @@ use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::clock::now;
 use crate::route::Hop;
 
-/// Why mail waits. RFC 3463 X.4.5: mail system congestion.
+/// Builds the deferral for an exhausted quota. RFC 3463 X.4.5: mail system congestion.
 fn quota_deferral(text: &str) -> v1::RecipientResult {
     v1::RecipientResult {
         never_reached: true,
@@ -20,22 +20,22 @@ fn quota_deferral(text: &str) -> v1::RecipientResult {
 }
 
 impl Worker {
-    /// The host takes nobody more of us today, as far as is known.
+    /// Returns a deferral if the host's daily quota is known to be exhausted.
     pub(super) fn quota_exhausted(&self, hop: &Hop) -> Option<v1::RecipientResult> {
         let pause = self.parts.quotas.closed(hop.quota.as_ref()?)?;
         Some(quota_deferral(&pause.text))
     }
 
-    /// That holds for all hosts: for so long none takes mail.
+    /// Returns the shortest backoff if the quotas of all hosts are exhausted.
     pub(super) fn all_quotas_exhausted(&self, hops: &[Hop]) -> Option<Pause> {
         let closed = |hop: &Hop| self.parts.quotas.closed(hop.quota.as_ref()?);
         let closed: Option<Vec<Pause>> = hops.iter().map(closed).collect();
         closed?.into_iter().min_by_key(|pause| pause.duration)
     }
 
-    /// Counts the next transaction's recipients against the host's daily limit; gives how many.
-    /// Those beyond the limit wait. `None`: that is all of them, and the item is another host's,
-    /// or waits.
+    /// Charges the next transaction's recipients to the host's daily quota and returns how many
+    /// were admitted. The rest are deferred. Returns `None` if none were, and the item goes to
+    /// another host or is deferred.
     pub(super) async fn charge_quota(
         &mut self,
         hop: &Hop,
@@ -75,7 +75,7 @@ impl Worker {
         None
     }
 
-    /// What the host did not take is left for others.
+    /// Refunds the quota for recipients that the host did not accept.
     pub(super) fn refund_quota(&self, hop: &Hop, admitted: u32, outcome: Option<&Outcome>) {
         let Some(quota) = &hop.quota else { return };
         let all = outcome.into_iter().flat_map(|outcome| &outcome.recipients);
@@ -85,7 +85,7 @@ impl Worker {
         quotas.refund(quota, admitted.saturating_sub(taken));
     }
 
-    /// No host takes mail before this time: what waits goes back to the queue.
+    /// Starts a backoff for exhausted quotas and defers all waiting items.
     pub(super) fn back_off_for_quota(&mut self, pause: Pause) {
         self.next_hop.start_backoff(&pause, now());
         self.fail(&quota_deferral(&pause.text), true, Some(pause));

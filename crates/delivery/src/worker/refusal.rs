@@ -1,5 +1,5 @@
-//! What a host's replies teach about it; above all, refusals that are about how this relay is set up: they return no mail, and a
-//! person must hear of them.
+//! Learns from a host's replies, especially rejections caused by this relay's setup. These never
+//! bounce mail and must be reported to operators.
 
 use mail::Reply;
 use smtp::client::{Failure, FailureScope, Outcome};
@@ -10,7 +10,7 @@ use crate::clock::now;
 use crate::route::Hop;
 
 impl Worker {
-    /// The host answered a transaction.
+    /// Updates the next hop's state from a transaction's replies.
     pub(super) fn record_replies(&mut self, work: &DeliveryItem, outcome: &Outcome, hop: &Hop) {
         let replies = work.handout.recipients.iter().zip(&outcome.recipients);
         let replies = replies.filter(|(_, replies)| replies.reply.is_some());
@@ -34,15 +34,15 @@ impl Worker {
         }
     }
 
-    /// No session came about.
+    /// Reports a failed session if this relay's setup caused it.
     pub(super) fn record_session_failure(&self, failure: &Failure, hop: &Hop) {
         if failure.scope == FailureScope::Setup {
             self.log_setup_rejection(hop, failure.reply.as_ref(), &failure.text, "");
         }
     }
 
-    /// Every host refused this relay with mail of that tenant to that destination. One tenant's mistake stops nobody else's mail; where
-    /// several meet it, or nobody else has any, the rest need not ask.
+    /// Handles all hosts rejecting this relay's setup for one tenant and destination. A backoff
+    /// starts only if several tenants are affected or no other tenant has mail.
     pub(super) fn handle_setup_rejection(&mut self, (tenant, destination): (String, String)) {
         let pause =
             (self.next_hop).record_setup_rejection((&tenant, &destination), now(), rand::random());
@@ -56,7 +56,7 @@ impl Worker {
         }
     }
 
-    /// `to`: whose mail it was said of.
+    /// Counts and logs a setup rejection. `to` is the recipient it concerned.
     fn log_setup_rejection(&self, hop: &Hop, reply: Option<&Reply>, text: &str, to: &str) {
         let code = reply.map_or(0, |reply| reply.code);
         metrics::counter!("postroad_setup_refusals_total", "code" => code.to_string()).increment(1);

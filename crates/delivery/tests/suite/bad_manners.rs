@@ -1,4 +1,4 @@
-//! Next hops that cost more than a refusal: what one of them does neither fills this node nor keeps mail waiting.
+//! Tests that misbehaving next hops neither exhaust this node's memory nor delay mail.
 
 use std::time::{Duration, Instant};
 
@@ -7,11 +7,11 @@ use proto::v1::Verdict;
 use crate::support::remote::{Action, say};
 use crate::support::{TestEnv, eventually};
 
-/// It was heard for as long as a host may take no octets, and all of that was kept.
+/// A flooding host must not be read and buffered until the write timeout.
 #[tokio::test]
 async fn flooding_host_is_disconnected_quickly() {
     const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
-    // More than the sockets of both ends hold.
+    // More than both ends' socket buffers hold.
     const BODY_BYTES: usize = 16 << 20;
     let mut world = TestEnv::new().await;
     let flood = |verb: &str, _| match verb {
@@ -63,7 +63,8 @@ async fn nothing_waits_for_the_reply_to_quit() {
     node.shut_down().await;
 }
 
-/// Each item comes as the time of the connection that took the one before it ends, or nearly so.
+/// Each item arrives at about the time that the previous item's connection reaches its idle
+/// timeout.
 #[tokio::test]
 async fn item_arriving_at_idle_timeout_is_not_delayed() {
     const IDLE: Duration = Duration::from_millis(20);
@@ -102,25 +103,25 @@ async fn broken_pipelining_falls_back_to_single_commands() {
         let results = world.queue.results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     }
-    // The first one found out.
+    // The first connection detected the broken PIPELINING.
     assert_eq!(remote.count("CONNECT"), 2);
     assert_eq!(remote.taken().len(), 2);
     node.shut_down().await;
 }
 
-/// Its "503 nested MAIL command" returned the second message.
+/// The reply "503 nested MAIL command" must not bounce the second message.
 #[tokio::test]
 async fn one_message_per_connection_host_gets_all_mail() {
     deliver_one_each(1, 4, |_, _| Action::Normal).await;
 }
 
-/// It was doubted once, so that a message which one connection left to another was returned all the same.
+/// A message rejected by two used connections in a row must still be retried instead of bounced.
 #[tokio::test]
 async fn message_rejected_on_two_used_connections_is_retried() {
     let full = |verb: &str, nth: usize| match (verb, nth) {
-        // Both bring a message at the same time.
+        // Both connections deliver a message at the same time.
         ("DOT", 0 | 1) => Action::Late(Duration::from_millis(100)),
-        // The one that is refused the third message finds no other way in.
+        // The worker whose third message is rejected cannot reconnect.
         ("CONNECT", 2 | 3) => say("421 4.7.0 too many connections"),
         _ => Action::Normal,
     };

@@ -124,7 +124,7 @@ async fn only_the_batch_in_flight_is_in_doubt_in_the_journal() {
         (remote.count("DOT") == 2).then_some(())
     })
     .await;
-    // It settles what the journal has.
+    // Shutdown settles the journaled results.
     node.shut_down().await;
     let results = world.queue.results(id, 0).await;
     let expected = [Delivered, Delivered, Deferred, Deferred, Deferred];

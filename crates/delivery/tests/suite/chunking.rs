@@ -1,4 +1,4 @@
-//! Next hops that announce CHUNKING, and those that only say so.
+//! Tests for next hops that advertise CHUNKING, whether or not it works.
 
 use proto::v1::Verdict;
 
@@ -7,7 +7,7 @@ use crate::support::remote::{Action, Remote, say};
 
 const BODY: &str = "Subject: x\r\n\r\n.\r\n..body\r\n";
 
-/// `a.test` announces CHUNKING, and does this at each BDAT.
+/// Starts `a.test`, which advertises CHUNKING and performs `at_bdat` on each BDAT.
 async fn chunking_host(world: &mut TestEnv, at_bdat: Action) -> Remote {
     let script = move |verb: &str, _| match verb {
         "EHLO" => say("250-remote.test\r\n250-PIPELINING\r\n250-CHUNKING\r\n250 8BITMIME"),

@@ -1,4 +1,4 @@
-//! What TLSA records make of messages.
+//! Tests how TLSA records affect delivery.
 
 use delivery::Config;
 use dns::{Answer, Tlsa};
@@ -12,19 +12,20 @@ const FORBIDS: &str = "DANE forbids delivery to";
 const MATCHED: Expected = Secured("certificate checked, DANE");
 const NO_MATCH: Expected = Waits("4.7.5", &[FORBIDS, "matches none of its TLSA records"]);
 
-/// A domain with one host. Names below `signed.test` are signed, and those below `plain.test` are not.
+/// A domain with one host. Names below `signed.test` are signed, and those below `plain.test` are
+/// not.
 pub struct DaneCase {
     pub domain: String,
     pub host: String,
     /// `None`: the host offers no STARTTLS.
     pub chain: Option<Chain>,
-    /// `None`: their lookup fails.
+    /// The TLSA records. `None` makes the lookup fail.
     pub records: Option<Vec<Tlsa>>,
     pub expected: Expected,
 }
 
 pub fn dane_cases() -> Vec<DaneCase> {
-    // No node knows this CA.
+    // No node trusts this CA.
     let ca = Ca::new("private");
     let host = |label: &str| format!("mx-{label}.signed.test");
     let own = |label: &str| ca.issue(&host(label));
@@ -207,7 +208,7 @@ async fn dane_takes_precedence_over_mta_sts() {
     set_tlsa(&all, "a.signed.test", Some(vec![other.tlsa(3, 1, 1)]));
     let remote = all.host("a.signed.test", Some(&chain)).await;
     NO_MATCH.check("a", &all.send("a.signed.test").await, &remote);
-    // And this one the reverse.
+    // This one meets its TLSA record but not its MTA-STS policy.
     all.publish("b.signed.test", "enforce", "b.signed.test")
         .await;
     set_tlsa(&all, "b.signed.test", Some(vec![other.tlsa(3, 1, 1)]));

@@ -1,4 +1,5 @@
-//! The situations of [`crate::dane`] with a zone that knot signs and unbound validates, beside Postfix's `posttls-finger`.
+//! Runs the cases of [`crate::dane`] against a zone signed by knot and validated by unbound, and
+//! compares with Postfix's `posttls-finger`.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -54,7 +55,7 @@ fn zone(name: &str, all: &[(DaneCase, Remote)], port: u16) -> String {
     text
 }
 
-/// What a program prints.
+/// Runs a program and returns its stdout and stderr.
 async fn output(dir: &Path, program: &str, arguments: &[&str]) -> String {
     let mut command = Command::new(program);
     let out = command.args(arguments).current_dir(dir).output().await;

@@ -1,5 +1,5 @@
-//! What leaves a delivery node that has DKIM keys. A verifier of somebody else's has a test in the suite for a cluster
-//! (`tests/cluster/suite/signed.rs`).
+//! Tests DKIM signing at a delivery node. The cluster suite checks signatures with a third-party
+//! verifier (`tests/cluster/suite/signed.rs`).
 
 use std::sync::Arc;
 
@@ -18,7 +18,8 @@ fn good(_: &str, _: usize) -> Action {
     Action::Normal
 }
 
-/// Keys of both algorithms for shop.example, a domain of the tenant of all messages here; of wait.example none, and mail waits.
+/// Returns keys of both algorithms for `shop.example`, owned by the default tenant. `wait.example`
+/// has none, and its mail is deferred.
 fn keys() -> Arc<SigningKeys> {
     let mut keys = SigningKeys::default();
     for (selector, algorithm) in [
@@ -35,7 +36,7 @@ fn keys() -> Arc<SigningKeys> {
     Arc::new(keys)
 }
 
-/// The fields in front of a message, and the rest.
+/// Splits a message into its leading DKIM-Signature fields and the rest.
 fn split(taken: &AcceptedMessage) -> (Vec<&[u8]>, &[u8]) {
     let mut rest = &taken.body[..];
     let mut fields = Vec::new();
@@ -74,7 +75,7 @@ async fn signatures_are_prepended_without_changing_message() {
             "Received: x\r\n\tby y\r\nFrom: Shop, Inc. <a@shop.example>\r\nX-N: {n}\r\n\r\n"
         );
         text.extend((0..count).map(|_| pieces[random.random_range(0..pieces.len())]));
-        // A message ends with a line end, as the edge lets it in.
+        // The edge node guarantees that a message ends with CRLF.
         text.push_str("\r\n");
         if n == 39 {
             text.push_str(&"a line of a large message \r\n".repeat(100_000));
@@ -136,7 +137,7 @@ async fn only_the_tenants_own_domain_in_from_is_signed() {
             handout.message.as_mut().unwrap().tenant = "other".into();
         },
     ));
-    // Anybody's mail to an inbound domain of the tenant, who has written the tenant's name into it.
+    // Unauthenticated inbound mail that claims the tenant's domain.
     ids.push(world.queue.append_with(
         "a.test",
         &["b"],
@@ -161,7 +162,7 @@ async fn only_the_tenants_own_domain_in_from_is_signed() {
     node.shut_down().await;
 }
 
-/// Whoever wonders why a message has no signature finds the reason, once.
+/// The reason for a missing signature is logged exactly once.
 #[tokio::test]
 async fn a_missing_signature_is_logged_with_its_reason() {
     let mut world = TestEnv::new().await;
@@ -179,7 +180,7 @@ async fn a_missing_signature_is_logged_with_its_reason() {
         append("From: a@else.example\r\n", 0, true),
         append("From: a@send.example\r\n", 0, true),
         append("", 0, true),
-        // Tried before, brought by a stranger, signed.
+        // Not logged: a retry, unauthenticated mail, and a signed message.
         append("", 1, true),
         append("", 0, false),
         append("From: a@shop.example\r\n", 0, true),
@@ -219,7 +220,7 @@ async fn missing_key_defers_when_signing_is_required() {
     let results = world.queue.results(waits, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Deferred, "{results:?}");
     assert!(results[0].text == "dkim key missing" && results[0].never_reached);
-    // The connection serves the next item all the same.
+    // The connection still serves the next item.
     let results = world.queue.results(goes, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     assert_eq!(remote.taken().len(), 1);
@@ -244,7 +245,8 @@ async fn the_declared_size_counts_the_signatures() {
     node.shut_down().await;
 }
 
-/// The relay's own name has a key by the domain above it; without a name, reports come from a domain of the tenant.
+/// The relay's own name uses its parent domain's key. Without a name, DSNs come from a tenant's
+/// domain.
 #[tokio::test]
 async fn dsn_is_signed_for_its_from_domain() {
     let mut world = TestEnv::new().await;
@@ -262,10 +264,10 @@ async fn dsn_is_signed_for_its_from_domain() {
     let sent = [
         (report("shop.example", "default", true), "shop.example"),
         (report("mx.eu.shop.example", "other", true), "shop.example"),
-        // No key: it neither waits nor is held back.
+        // Without a key, the DSN is sent unsigned instead of deferred.
         (report("wait.example", "default", true), ""),
         (report("else.example", "default", true), ""),
-        // A stranger's mail that only looks like one.
+        // Unauthenticated mail that only looks like a DSN.
         (report("shop.example", "default", false), ""),
     ];
     let node = world.node(world.config()).await;
@@ -283,7 +285,7 @@ async fn dsn_is_signed_for_its_from_domain() {
     node.shut_down().await;
 }
 
-/// They went unsigned, though mail from the same domains is signed.
+/// DSNs must be signed like other mail from the same domains.
 #[tokio::test]
 async fn dsn_is_signed_with_wildcard_keys() {
     let mut world = TestEnv::new().await;

@@ -1,4 +1,5 @@
-//! Each form of mail to each kind of next hop: it arrives as it can be read, and its signatures hold.
+//! Sends each kind of message to each kind of next hop, and checks that it arrives readable with
+//! valid signatures.
 
 use std::sync::Arc;
 
@@ -14,7 +15,7 @@ use proto::v1::Verdict;
 use crate::support::remote::{AcceptedMessage, Action, say};
 use crate::support::{TEST_TIMEOUT, TestEnv};
 
-/// What next hops offer, and whether that is 8BITMIME and SMTPUTF8.
+/// EHLO replies, and whether each includes 8BITMIME and SMTPUTF8.
 const OFFERS: [(&str, bool, bool); 3] = [
     ("250-remote.test\r\n250 SIZE", false, false),
     ("250-remote.test\r\n250-SIZE\r\n250 8BITMIME", true, false),
@@ -44,7 +45,7 @@ pub fn base64(bytes: &[u8]) -> String {
     ::base64::engine::general_purpose::STANDARD.encode(bytes)
 }
 
-/// For next hops that answer in the end, however busy this machine is.
+/// Returns a config with timeouts long enough for a busy machine.
 fn long_timeout_config(world: &TestEnv) -> delivery::Config {
     let mut config = world.config();
     if let Some(settings) = &mut config.settings {
@@ -53,7 +54,7 @@ fn long_timeout_config(world: &TestEnv) -> delivery::Config {
     config
 }
 
-/// Mail as programs write it, and whether somebody signed or encrypted it.
+/// Returns sample messages, and whether each is already signed or encrypted.
 fn mails() -> Vec<(&'static str, String, bool)> {
     let of = |name, fields: &str, body: &str, sealed| {
         let text = format!(
@@ -110,7 +111,7 @@ fn mails() -> Vec<(&'static str, String, bool)> {
     ]
 }
 
-/// What a reader shows.
+/// Returns the decoded text that a mail client would display.
 fn read(message: &[u8]) -> Vec<String> {
     let message = MessageParser::default().parse(message).unwrap();
     let mut found = vec![message.subject().unwrap_or_default().to_owned()];
@@ -126,7 +127,7 @@ fn read(message: &[u8]) -> Vec<String> {
     found
 }
 
-/// Checks our signature, which stands first, and gives the message behind it.
+/// Verifies our leading DKIM signature and returns the message after it.
 pub async fn verified<'a>(taken: &'a AcceptedMessage, key: &DomainKey) -> &'a [u8] {
     let message = AuthenticatedMessage::parse(&taken.body).unwrap();
     let signature = &message.dkim_headers[0].header;
@@ -206,7 +207,7 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
             let longest = after.split(|b| *b == b'\n').map(<[u8]>::len).max();
             assert!(longest <= Some(LINE_BYTES_MAX + 1), "{case}");
         }
-        // What is said of it is true.
+        // The SIZE and BODY parameters match the message.
         assert!(
             taken.mail.contains(&format!(" SIZE={}", taken.body.len())),
             "{case}: {}",
@@ -223,7 +224,7 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
     node.shut_down().await;
 }
 
-/// Nobody holds it as a whole, and it is signed as it is sent.
+/// A large message is converted as a stream and signed in its converted form.
 #[tokio::test]
 async fn forty_megabytes_are_converted_on_the_way() {
     let (mut world, key) = world().await;
@@ -297,7 +298,7 @@ async fn long_lines_of_large_unsigned_mail_keep_their_text_and_signed_parts() {
     assert_eq!(long.count(), 1, "only the signed line stays long");
 }
 
-/// SMTPUTF8 does not help a reader of older character sets.
+/// SMTPUTF8 does not cover legacy character sets.
 #[tokio::test]
 async fn non_utf8_header_is_always_converted() {
     let (mut world, _) = world().await;
@@ -315,7 +316,7 @@ async fn non_utf8_header_is_always_converted() {
     assert_eq!(read(&taken.body)[0], "Gr\u{f6}\u{df}e");
 }
 
-/// Other than a field, it has no other form.
+/// Unlike a header field, an envelope address cannot be converted.
 #[tokio::test]
 async fn non_ascii_recipient_bounces_without_smtputf8() {
     let (mut world, _) = world().await;

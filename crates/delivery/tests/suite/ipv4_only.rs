@@ -22,7 +22,7 @@ async fn ipv6_is_skipped_and_ipv6_only_hosts_are_deferred() {
         let only = AddressAnswer::Found(vec![six]);
         world.dns.set_addresses("mx.six.test", only);
         let mut config = world.config();
-        // By the flag, or as its pool says.
+        // Enable it through the flag or the pool's settings.
         config.ipv4_only = flag;
         if let Some(settings) = &mut config.settings {
             settings.ipv4_only = !flag;

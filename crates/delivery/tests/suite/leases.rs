@@ -1,4 +1,5 @@
-//! The lease protocol over real streams: fences, broken streams, and what a restart finds in the journal.
+//! The lease protocol over real streams: fences, broken streams, and what a restart finds in the
+//! journal.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use proto::v1::Verdict;
 use crate::support::remote::Action;
 use crate::support::{TestEnv, eventually};
 
-/// What the queue is told of a message for two recipients that a host may have taken: nobody can know.
+/// Asserts that both recipients of a message were settled as ambiguous deferrals.
 async fn assert_ambiguous(world: &TestEnv, message: Ulid) {
     let results = world.queue.results(message, 0).await;
     let got: Vec<_> = results
@@ -146,9 +147,9 @@ async fn restarted_node_settles_journal_first() {
         (remote.taken().len() == 1 && silent.count("DOT") == 1).then_some(())
     })
     .await;
-    // The result of the first is in the journal as soon as it came.
+    // The first message's result is journaled as soon as it arrives.
     tokio::time::sleep(Duration::from_millis(100)).await;
-    // The node's death: its files are what is left.
+    // Simulate a crash: only the node's files survive.
     let data = world.dir.path().join("data-after");
     std::fs::create_dir(&data).unwrap();
     std::fs::copy(config.data_dir.join("journal"), data.join("journal")).unwrap();
@@ -184,7 +185,8 @@ async fn restarted_node_settles_journal_first() {
     again.shut_down().await;
 }
 
-/// An item whose reply was still waited for was left to its lease session, which ran out: another node sent it at once.
+/// An item awaiting the final reply must be settled at shutdown. If its lease expired instead,
+/// another node would resend it immediately.
 #[tokio::test]
 async fn drain_timeout_settles_items_past_dot_as_ambiguous() {
     let mut world = TestEnv::new().await;
@@ -225,8 +227,8 @@ async fn drain_timeout_settles_items_past_dot_as_ambiguous() {
     assert_eq!(state.released, [unsent]);
 }
 
-/// A node that had mail for thousands of destinations could not say all that it knew of them on a new stream: the stream
-/// was given up for being full, again and again, and nothing that keeps a lease session alive was ever sent.
+/// Hints for thousands of destinations must not overflow a new stream. It would be reopened forever
+/// and no keepalive would get through.
 #[tokio::test]
 async fn reconnect_succeeds_with_thousands_of_hints() {
     const DESTINATIONS: usize = 2_000;
@@ -249,7 +251,8 @@ spec: {egress: {smartHost: {host: gone.test}}}
         (Duration::from_millis(200), Duration::from_secs(3));
     let node = world.node(config).await;
     let backoff_hints = || world.queue.state.lock().unwrap().busy.len();
-    // The smart host is dead after a few; each destination after that is told to back off.
+    // The smart host is marked down after a few attempts. Every later destination then gets a
+    // backoff hint.
     while backoff_hints() == 0 {
         let id = world.queue.append("first.test", &["a"], "x\r\n");
         world.queue.results(id, 0).await;
@@ -266,7 +269,7 @@ spec: {egress: {smartHost: {host: gone.test}}}
         (backoff_hints() >= before + DESTINATIONS).then_some(())
     })
     .await;
-    // Longer than the fence: the lease session lives on by its keepalives.
+    // Wait longer than the fence timeout to show that keepalives still flow.
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert!(*node.ready.borrow());
     {

@@ -1,4 +1,4 @@
-//! What next hops say of people, in a log that is to name none.
+//! Tests that addresses in next hops' replies are redacted from the log.
 
 use mail::AddressDetail;
 
@@ -6,7 +6,7 @@ use crate::support::TestEnv;
 use crate::support::log::LogCapture;
 use crate::support::remote::{Action, say};
 
-/// The outcome of each recipient kept to it, the warning beside it did not.
+/// Redaction must cover the warning as well as the per-recipient result line.
 #[tokio::test]
 async fn addresses_are_redacted_from_all_log_lines() {
     let mut world = TestEnv::new().await;

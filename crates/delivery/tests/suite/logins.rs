@@ -1,4 +1,4 @@
-//! Smart hosts that want a login: with a password, and with tokens.
+//! Tests smart host authentication with passwords and OAuth tokens.
 
 use delivery::Credential;
 use mail::Ulid;
@@ -12,7 +12,7 @@ use crate::support::{Certificate, RunningNode, TestEnv, eventually};
 
 pub const BODY: &str = "From: <ann@shop.example>\r\nSubject: x\r\n\r\nbody\r\n";
 
-/// The pool's smart hosts, each with a login of its own.
+/// Returns a DeliveryPool manifest with these smart hosts, each with its own Secret.
 pub fn pool(hosts: &[(&str, &str)], port: u16) -> String {
     let host = |(host, secret): &(&str, &str)| {
         format!("      - {{host: {host}, port: {port}, auth: {{secretName: {secret}}}}}\n")
@@ -23,7 +23,7 @@ pub fn pool(hosts: &[(&str, &str)], port: u16) -> String {
     )
 }
 
-/// A world with smart hosts that have a known certificate.
+/// A test environment whose smart hosts have a trusted certificate.
 pub struct SmartHostFixture {
     pub world: TestEnv,
     pub certificate: Certificate,
@@ -67,7 +67,7 @@ impl SmartHostFixture {
         self.world.secret(self.secret_key(name), username, password);
     }
 
-    /// The name under which nodes know a secret.
+    /// Returns a Secret's namespaced name.
     pub fn secret_key(&self, name: &str) -> &str {
         let all = self.world.catalog.credentials();
         let mut all = all.into_iter();
@@ -144,7 +144,7 @@ async fn mail_is_retried_when_secret_is_corrected() {
     let result = hosts.result(first, 1).await;
     assert_eq!((result.verdict(), result.code), (Verdict::Deferred, 535));
     assert_eq!(result.text, "5.7.8 authentication failed");
-    // What comes meanwhile hears the same, and the host sees no second wrong password.
+    // Later mail gets the cached failure, and the host sees no second wrong password.
     let second = hosts.world.queue.append("d.test", &["b"], BODY);
     let result = hosts.result(second, 0).await;
     assert_eq!(result.code, 535, "{result:?}");
@@ -241,7 +241,7 @@ async fn tenant_accounts_share_no_connection_or_backoff() {
     let mut ids = Vec::new();
     for _ in 0..5 {
         ids.extend(["shop", "club"].map(|one| append(one, &format!("{one}.example"))));
-        // Of no tenant that has a provider, whatever it says.
+        // This tenant has no smart host, whatever its From field claims.
         ids.push(append("default", "shop.example"));
     }
     for id in ids {
@@ -266,7 +266,7 @@ async fn tenant_accounts_share_no_connection_or_backoff() {
     hosts.world.secret("shop/ses", "shop", "wrong");
     for _ in 0..7 {
         let result = hosts.result(append("shop", "shop.example"), 0).await;
-        // While the host is left alone it is told in the words of the pause.
+        // During backoff, the reply appears in the backoff's text.
         let reply = format!("{} {}", result.code, result.text);
         assert!(reply.contains("535 5.7.8 authentication failed"), "{reply}");
         let result = hosts.result(append("club", "club.example"), 0).await;
@@ -276,7 +276,7 @@ async fn tenant_accounts_share_no_connection_or_backoff() {
     node.shut_down().await;
 }
 
-/// Text of the pool for a smart host that takes tokens only.
+/// Returns manifests for a pool whose smart host accepts only OAuth tokens.
 pub fn with_tokens(hosts: &SmartHostFixture, endpoint: &Endpoint, private: bool) -> String {
     let port = hosts.world.port;
     let url = &endpoint.url;
@@ -310,7 +310,7 @@ pub async fn oauth_fixture(
     let loopback = dns::AddressAnswer::Found(vec!["127.0.0.1".parse().unwrap()]);
     hosts.world.dns.set_addresses("localhost", loopback);
     hosts.declare(with_tokens(&hosts, &endpoint, true));
-    // Another host may be logged in to with the password of the same secret.
+    // The same Secret may also hold a password for another host.
     let credential = Credential {
         password: "of another host".into(),
         client_secret: Some("s&cret".into()),
@@ -438,7 +438,7 @@ async fn fixed_sender_replaces_envelope_and_from() {
     node.shut_down().await;
 }
 
-/// A smart host of the tenant `shop` with these limits, for which so many messages wait.
+/// Sets up a smart host of the tenant `shop` with these limits, and queues `messages` for it.
 async fn limited_host(limits: &str, messages: usize) -> (SmartHostFixture, Remote) {
     let mut hosts = SmartHostFixture::new().await;
     let auth = "auth: {secretName: ses}";
@@ -459,7 +459,7 @@ async fn limited_host(limits: &str, messages: usize) -> (SmartHostFixture, Remot
 
 #[tokio::test]
 async fn mail_beyond_rate_limit_returns_to_queue() {
-    // A node keeps what it sends in ten seconds: ten of the forty.
+    // A node leases ten seconds' worth of mail: ten of the forty.
     let (hosts, remote) = limited_host("{messagesPerMinute: 60}", 40).await;
     let node = hosts.node().await;
     eventually("the surplus is back in the queue", || {
@@ -481,7 +481,7 @@ async fn a_smart_host_gets_mail_at_its_declared_pace() {
         (remote.taken().len() == MESSAGES).then_some(())
     })
     .await;
-    // One begins at once, the others 10 ms apart.
+    // The first message starts immediately, the others 10 ms apart.
     assert!(begun.elapsed() >= std::time::Duration::from_millis(10 * (MESSAGES as u64 - 5)));
     assert!(remote.seen.lock().unwrap().open_max <= 2);
     node.shut_down().await;

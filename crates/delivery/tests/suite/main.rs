@@ -1,4 +1,4 @@
-//! A delivery node between a queue and next hops that do what a test tells them.
+//! Integration tests for a delivery node, with a fake queue and scripted next hops.
 
 mod bad_manners;
 mod batches;

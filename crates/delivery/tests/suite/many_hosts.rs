@@ -1,5 +1,5 @@
-//! Destinations with more hosts or addresses than are tried: none is hidden by the others, and nothing fails for good while a
-//! host was not asked.
+//! Tests destinations with more hosts or addresses than are tried. No host may be crowded out, and
+//! nothing bounces while a host is untried.
 
 use std::net::IpAddr;
 
@@ -9,7 +9,7 @@ use proto::v1::{RecipientResult, Verdict};
 use crate::support::TestEnv;
 use crate::support::remote::{Action, Remote, say};
 
-/// MX records of `domain` for so many hosts, `mx0` the best. Gives their names.
+/// Creates MX records for `domain`, with `mx0` most preferred. Returns the host names.
 fn records(world: &TestEnv, domain: &str, hosts: usize) -> Vec<String> {
     let names: Vec<_> = (0..hosts).map(|n| format!("mx{n}.{domain}")).collect();
     let records: Vec<_> = (1..).zip(names.iter().map(String::as_str)).collect();
@@ -17,7 +17,7 @@ fn records(world: &TestEnv, domain: &str, hosts: usize) -> Vec<String> {
     names
 }
 
-/// All names but the last one are hosts that do this at that verb; the last one is a good host.
+/// Makes all hosts but the last perform `action` at `verb`. The last one behaves normally.
 async fn bad_hosts_then_good(
     world: &mut TestEnv,
     names: &[String],
@@ -38,7 +38,7 @@ async fn bad_hosts_then_good(
     [bad, good]
 }
 
-/// What a host says that takes no message of more than 14 octets.
+/// The EHLO reply of a host with a 14-byte size limit.
 const SMALL: &str = "250-remote.test\r\n250 SIZE 14";
 
 /// Sends a longer message.
@@ -68,7 +68,7 @@ async fn names_without_an_address_do_not_hide_a_host_behind_them() {
     let mut world = TestEnv::new().await;
     let names = records(&world, "d.test", 9);
     let good = world.remote(&names[8], |_, _| Action::Normal).await;
-    // Where there are too many to look at all, the mail waits.
+    // If there are too many hosts to look up, the mail is deferred.
     records(&world, "many.test", 100);
     records(&world, "none.test", 9);
     let node = world.node(world.config()).await;
@@ -86,7 +86,7 @@ async fn names_without_an_address_do_not_hide_a_host_behind_them() {
     node.shut_down().await;
 }
 
-/// The ninth of nine hosts would take it, and has no place among those that are tried.
+/// The ninth host would accept the message, but does not fit in the route.
 #[tokio::test]
 async fn rejection_defers_while_a_host_is_untried() {
     let mut world = TestEnv::new().await;
@@ -109,7 +109,7 @@ async fn rejection_defers_while_a_host_is_untried() {
     node.shut_down().await;
 }
 
-/// Nor while the addresses of one are not known just now.
+/// A message does not bounce while another host's address lookup is failing.
 #[tokio::test]
 async fn size_limit_defers_while_another_host_lookup_fails() {
     let mut world = TestEnv::new().await;

@@ -1,4 +1,4 @@
-//! What MTA-STS policies make of single messages, and which answers of a policy host count.
+//! Tests how MTA-STS policies affect delivery, and which policy host responses are valid.
 
 use delivery::TlsClients;
 use delivery::sts::{FetchError, fetch};
@@ -291,7 +291,7 @@ async fn policy_fetch_rejects_invalid_responses() {
     let text = policy("enforce", "mx.a.test");
     let good = ok_response(&text);
     let moved = "301 Moved\r\nLocation: https://mta-sts.a.test/other";
-    // The answer, whether it lasts, and a part of the error.
+    // The response, whether the error is permanent, and part of its text.
     let answers = [
         (good.replace("200 OK", moved), true, "redirect"),
         (good.replace("200 OK", "404 Not Found"), true, "404"),

@@ -1,4 +1,5 @@
-//! Next hops that behave, die, hang and refuse at each verb: what the queue is told.
+//! Tests the results reported to the queue when next hops accept, reject, hang or disconnect at
+//! each command.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use proto::v1::{RecipientResult, Verdict};
 use crate::support::remote::{Action, say};
 use crate::support::{SHORT_REPLY_TIMEOUT, TestEnv};
 
-/// A result in a few words: verdict, code, `?` when ambiguous, `-` when no host was offered the mail.
+/// Summarizes a result: verdict, `?` if ambiguous, `-` if no host was offered the mail, and the
+/// code.
 fn summarize(result: &RecipientResult) -> String {
     let verdict = match result.verdict() {
         Verdict::Delivered => "delivered",
@@ -25,12 +27,12 @@ async fn host_behavior_at_each_command_maps_to_result() {
     let mut world = TestEnv::new().await;
     // Verb, what happens there, and the result.
     let mut table = vec![
-        // The host spoke of the mail, and refused it for good.
+        // Permanent rejections of the message.
         ("MAIL", say("550 5.7.1 not you"), "failed 550"),
         ("RCPT", say("550 5.1.1 nobody"), "failed 550"),
         ("DATA", say("554 5.6.0 no"), "failed 554"),
         ("DOT", say("554 5.7.1 spam"), "failed 554"),
-        // For now, or not of the mail.
+        // Temporary rejections, or rejections of the session.
         ("CONNECT", say("554 no mail here"), "deferred- 554"),
         ("CONNECT", say("421 4.3.2 busy"), "deferred- 421"),
         ("CONNECT", say("450 busy"), "deferred- 450"),
@@ -40,7 +42,7 @@ async fn host_behavior_at_each_command_maps_to_result() {
         ("DATA", say("451 4.3.0 busy"), "deferred 451"),
         ("DOT", say("452 4.3.1 full"), "deferred 452"),
         ("MAIL", say("421 4.3.2 closing"), "deferred 421"),
-        // After the dot nobody knows.
+        // After the final dot, the outcome is ambiguous.
         ("DOT", Action::Disconnect, "deferred? 0"),
         ("DOT", Action::Hang, "deferred? 0"),
     ];
@@ -83,7 +85,7 @@ async fn host_behavior_at_each_command_maps_to_result() {
         let got: Vec<_> = results.iter().map(summarize).collect();
         assert_eq!(got, [expected], "{case}: {results:?}");
         if case == "RCPT" && expected == "failed 550" {
-            // As it was said: a report quotes it (RFC 3464 2.3.6).
+            // The reply is kept verbatim, because a DSN quotes it (RFC 3464 2.3.6).
             assert_eq!(results[0].text, "5.1.1 nobody");
         }
         assert!(remote.taken().is_empty(), "{case}");
@@ -319,9 +321,10 @@ async fn large_body_is_fetched_in_ranges_and_verified() {
         "delivered 250"
     );
     assert!(remote.taken()[0].body == body.as_bytes());
-    // Three ranges, read for the plan and for the next hop.
+    // Three ranges, each read for the conversion plan and again for sending.
     assert_eq!(world.queue.state.lock().unwrap().fetches, 6);
-    // The reading for the plan finds the damage of a large body, so no host is offered that one.
+    // Planning the conversion detects the large body's corruption, so it is never offered to a
+    // host.
     for (body, expected) in [
         ("small\r\n".to_string(), "deferred 0"),
         (body, "deferred- 0"),
@@ -370,7 +373,7 @@ async fn dead_site_backoff_is_reported_to_queue() {
         hint.reason,
         "mx.d.test takes no connection: 421 4.3.2 not today"
     );
-    // What comes now goes back without an attempt.
+    // New items are released without an attempt.
     let id = world.queue.append("d.test", &["a"], "x\r\n");
     crate::support::eventually("handed back", || {
         world

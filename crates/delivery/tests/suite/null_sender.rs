@@ -33,7 +33,7 @@ async fn smart_host() -> (TestEnv, Remote) {
     (world, remote)
 }
 
-/// From now on the host gives `reply` at `step`, to the null sender or to all.
+/// Makes the host send `reply` at `step`, for the null sender only or for all senders.
 fn refuse(remote: &Remote, step: &'static str, reply: &'static str, only_null: bool) {
     let mut seen = remote.seen.lock().unwrap();
     seen.verbs.clear();

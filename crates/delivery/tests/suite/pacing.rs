@@ -1,4 +1,5 @@
-//! Sites, providers and reply rules at one node. Its queue has no allocator, so the node keeps to the limits by itself.
+//! Tests sites, providers and reply rules on one node. The fake queue has no allocator, so the node
+//! enforces limits locally.
 
 use std::time::Duration;
 
@@ -166,7 +167,7 @@ async fn foreign_mx_host_cannot_throttle_provider() {
     let node = world.node(world.config()).await;
     let id = world.queue.append("odd.test", &["x"], BODY);
     assert_eq!(verdicts(&world.queue.results(id, 0).await), [Deferred]);
-    // A provider that was slowed down keeps four in hand.
+    // A throttled provider would be limited to four leased items.
     (0..20).for_each(|_| {
         world.queue.append("d.p.test", &["x"], BODY);
     });

@@ -1,4 +1,4 @@
-//! Name servers that ignore or fail the questions that TLS policies add.
+//! Tests name servers that ignore or fail the DNS queries needed for TLS policies.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ const TXT: u8 = 16;
 struct Question<'a> {
     first_label: &'a [u8],
     kind: u8,
-    /// It has the AD flag.
+    /// Whether the query has the AD flag.
     has_ad_flag: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Each preset against a server that enforces its provider's rules, with the keys that a domain has
-//! by default. docs/relay-through-a-provider.md names the sources.
+//! Tests each provider preset, with a domain's default DKIM keys, against a server that enforces
+//! the provider's rules. See `docs/relay-through-a-provider.md` for sources.
 
 use std::sync::Arc;
 
@@ -165,7 +165,7 @@ fn keys() -> (Arc<SigningKeys>, DomainKey) {
     (Arc::new(keys), DomainKey::parse(record.as_bytes()).unwrap())
 }
 
-/// Sends a message to one recipient, and gives what the provider accepted.
+/// Sends a message to one recipient and returns what the provider accepted.
 async fn deliver(
     world: &TestEnv,
     remote: &Remote,

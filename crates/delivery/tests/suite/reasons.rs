@@ -1,4 +1,5 @@
-//! What results tell the history: the class of a refusal, and whether the host was a smart host.
+//! Tests the history fields of results: the rejection's reason class, and whether the host was a
+//! smart host.
 
 use events::Reason;
 

@@ -1,4 +1,5 @@
-//! Next hops that refuse this relay, not the mail: what waits, who is held back, and who is not.
+//! Tests next hops that reject this relay's setup rather than the message: what is deferred, and
+//! who is affected by the backoff.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use proto::v1::{RecipientResult, Verdict};
 use crate::support::remote::{Action, Remote, say};
 use crate::support::{TestEnv, eventually};
 
-/// `d.test` is given to a declared server.
+/// Routes `d.test` to a configured target.
 const DECLARED: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -36,7 +37,7 @@ fn summarize(result: &RecipientResult) -> (Verdict, u32, &str) {
 
 #[tokio::test]
 async fn setup_rejection_by_configured_target_defers() {
-    // Where and how, and what becomes of the mail.
+    // The command, the reply and the expected result.
     let table = [
         (
             "MAIL",
@@ -77,7 +78,7 @@ async fn setup_rejection_by_configured_target_defers() {
         let id = world.queue.append("d.test", &["a"], "x\r\n");
         let results = world.queue.results(id, 0).await;
         assert_eq!(summarize(&results[0]), expected, "{line}: {results:?}");
-        // As it was said.
+        // The reply is kept verbatim.
         assert!(line.ends_with(&results[0].text), "{line}: {results:?}");
         node.shut_down().await;
     }
@@ -97,7 +98,7 @@ async fn backoff_starts_when_all_tenants_are_rejected() {
         .queue
         .results(append_for_tenant(&world, "d.test", "two"), 0)
         .await;
-    // One tenant's mail, however much, holds nobody else's back.
+    // One tenant's rejections, however many, cause no backoff for others.
     for _ in 0..7 {
         let id = append_for_tenant(&world, "d.test", "one");
         let results = world.queue.results(id, 0).await;
@@ -117,10 +118,11 @@ async fn backoff_starts_when_all_tenants_are_rejected() {
     node.shut_down().await;
 }
 
-/// All that waited got one item's result: a verdict on somebody else's recipient, with the address of another tenant.
+/// Waiting items must not inherit another item's result, which may contain another tenant's
+/// address.
 #[tokio::test]
 async fn waiting_items_do_not_inherit_other_results() {
-    // What is said after MAIL, and of how many before the host is left alone.
+    // The reply to MAIL, and how many items get it before the backoff starts.
     for (line, refused) in [
         ("421 4.3.0 <sender@example.com> cannot be looked up", 1),
         ("554 5.7.1 your IP is blocked", 3),
@@ -214,7 +216,7 @@ async fn deferral_applies_to_all_addresses_of_a_host() {
         ("CONNECT", "450 busy", 1),
         ("EHLO", "451 4.3.2 busy", 1),
         ("MAIL", "421 4.3.2 closing", 1),
-        // It may be about the address: large receivers refuse those that have no name.
+        // A 5xx may be address-specific: large receivers reject addresses without reverse DNS.
         ("CONNECT", "554 5.7.1 no", 2),
     ]
     .into_iter()
@@ -269,7 +271,7 @@ async fn ipv6_rejection_falls_back_to_ipv4() {
     }
     let script = |verb: &str, nth: usize| match verb {
         "DOT" => say(REPLIES[nth].0),
-        // After one recipient of each of those.
+        // These follow the single recipients of the cases above.
         "RCPT" if nth == REPLIES.len() => say("550 5.1.1 nobody"),
         "RCPT" if nth > REPLIES.len() => say(REPLIES[0].0),
         _ => Action::Normal,
@@ -286,7 +288,7 @@ async fn ipv6_rejection_falls_back_to_ipv4() {
         assert_eq!(results[0].verdict(), verdict, "{line}: {results:?}");
         assert_eq!(remote.count("DOT"), number + 1, "{line}");
     }
-    // One recipient is unknown, and the other one's mail is refused for the address alone.
+    // One recipient is unknown. The other is rejected only because of the sending address.
     let four = world.domain("each.test", |_, _| Action::Normal).await;
     let found = dns::AddressAnswer::Found(vec![six.ip(), four.address.ip()]);
     world.dns.set_addresses("mx.each.test", found);

@@ -1,4 +1,5 @@
-//! MTA-STS policies over time: domains that share a host, policies that appear and change, and the copy in the queue.
+//! MTA-STS policies over time: domains that share a host, policies that appear and change, and the
+//! copy in the queue.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,7 +24,8 @@ fn now_ms() -> u64 {
     since.as_millis() as u64
 }
 
-/// What another node has stored so many hours ago: a policy with the id 1 that holds for a day.
+/// Stores a policy as if another node had fetched it `hours` ago, with ID 1 and a lifetime of one
+/// day.
 fn store(all: &TlsPolicyEnv, domain: &str, hours: u64) {
     let at = now_ms() - hours * HOUR_MS;
     let value = format!("1 {at}\n{}", policy("enforce", &format!("mx.{domain}")));
@@ -71,7 +73,7 @@ async fn two_domains_that_share_a_host_each_have_their_own_policy() {
         if has_certificate {
             all.send("strict-too.test").await;
         }
-        // Connections are kept, and shared by the domains that demand the same.
+        // Connections are reused, and shared by domains with the same TLS requirements.
         let connections: Vec<usize> = remote.taken().iter().map(|one| one.connection).collect();
         assert_eq!(
             connections,
@@ -90,7 +92,8 @@ async fn new_policy_applies_to_mail_queued_for_plaintext() {
     let mut all = TlsPolicyEnv::new().await;
     let is_busy = Arc::new(AtomicBool::new(true));
     let busy = is_busy.clone();
-    // One deferral makes the node look the domain up again; then slow mail of another domain keeps the only connection busy.
+    // One deferral makes the node look the domain up again; then slow mail of another domain keeps
+    // the only connection busy.
     let script = move |verb: &str, nth| match (verb, nth) {
         ("RCPT", 0) => Action::Late(Duration::from_millis(300)),
         ("DOT", 0) => say("451 4.3.0 later"),
@@ -128,7 +131,7 @@ async fn new_policy_applies_to_mail_queued_for_plaintext() {
             Verdict::Delivered
         );
     }
-    // It is deferred, or handed back because the site with the policy is paused.
+    // The item is deferred, or released because the site with the policy is in backoff.
     eventually("the message that waited", || {
         let state = all.world.queue.state.lock().unwrap();
         (state.released.contains(&waiting) || state.settled.len() == 15).then_some(())

@@ -1,11 +1,11 @@
-//! A destination with several hosts: what the first one does not take, the next ones are asked for.
+//! Tests failover between the hosts of a destination.
 
 use proto::v1::{RecipientResult, Verdict};
 
 use crate::support::TestEnv;
 use crate::support::remote::{Action, Remote, say};
 
-/// A host in order of preference, with what it does at which verb.
+/// Starts hosts in order of preference, each performing an action at one command.
 async fn hosts(
     world: &mut TestEnv,
     domain: &str,
@@ -88,14 +88,15 @@ async fn each_host_is_tried_once_and_5xx_is_final() {
         &[("RCPT", say("550 5.1.1 nobody")), ("", Action::Normal)],
     )
     .await;
-    // A host that breaks says less than one that spoke.
+    // A reply takes precedence over another host's broken connection.
     let broken = hosts(
         &mut world,
         "broken.test",
         &[("MAIL", busy()), ("MAIL", Action::Disconnect)],
     )
     .await;
-    // One recipient refused for good, one for now: only that one goes on, and both results come together.
+    // One recipient gets a 5xx and one a 4xx. Only the latter goes to the next host, and both
+    // results are settled together.
     world.mx(
         "mixed.test",
         &[(1, "mx0.mixed.test"), (2, "mx1.mixed.test")],
@@ -107,7 +108,7 @@ async fn each_host_is_tried_once_and_5xx_is_final() {
     };
     world.remote("mx0.mixed.test", first).await;
     let mixed = world.remote("mx1.mixed.test", |_, _| Action::Normal).await;
-    // One recipient taken: the attempt has succeeded, the other one waits.
+    // One recipient is accepted, so the attempt ends and the other is deferred.
     world.mx("part.test", &[(1, "mx0.part.test"), (2, "mx1.part.test")]);
     let first = |verb: &str, nth| match (verb, nth) {
         ("RCPT", 1) => say("450 4.2.0 later"),
@@ -121,7 +122,7 @@ async fn each_host_is_tried_once_and_5xx_is_final() {
         let id = world.queue.append(domain, &["a", "b"], "x\r\n");
         world.queue.results(id, 0)
     };
-    // Often: that hosts defer mail is no reason to leave a next hop alone.
+    // Repeat to show that deferrals cause no backoff.
     for _ in 0..7 {
         let got = results("busy.test").await;
         assert_eq!(summarize(&got), [(Verdict::Deferred, 451, "second"); 2]);
@@ -170,7 +171,8 @@ async fn at_two_addresses(
     both
 }
 
-/// A greylist or a full disk was asked again at each address of the host that had just said it.
+/// A host that deferred a message (greylisting, full disk) must not be retried at its other
+/// addresses.
 #[tokio::test]
 async fn message_reply_applies_to_all_addresses_of_a_host() {
     let mut world = TestEnv::new().await;
@@ -224,7 +226,7 @@ async fn unreachable_address_fails_over_within_host() {
     let mut world = TestEnv::new().await;
     let dark: std::net::IpAddr = "127.0.0.250".parse().unwrap();
     let mut cases = Vec::new();
-    // Nobody listens at the first address, or who does hangs up in the middle, or wants no connection.
+    // The first address is unreachable, rejects the session or disconnects.
     for (number, (verb, action)) in [
         ("", Action::Normal),
         ("CONNECT", say("554 5.7.1 not from there")),
@@ -266,7 +268,8 @@ async fn unreachable_address_fails_over_within_host() {
     node.shut_down().await;
 }
 
-/// What a host lacks is known at one of its addresses; that another one of them was dark is no reason to wait.
+/// One address is enough to learn that a host lacks a capability. Another being unreachable is no
+/// reason to defer.
 #[tokio::test]
 async fn host_counts_as_tried_after_one_address() {
     let mut world = TestEnv::new().await;
@@ -321,7 +324,7 @@ async fn size_limit_bounces_only_if_all_hosts_have_it() {
     assert_eq!(summarize(&got), [(Verdict::Failed, 0, "second")]);
     assert_eq!(got[0].enhanced, "5.3.4");
     assert_eq!(none[1].count("CONNECT"), 1);
-    // A host that was not reached, or that said "later", may well have it.
+    // A host that was unreachable or deferred may still accept the message later.
     let got = send("dead.test", body).await;
     assert_eq!(summarize(&got), [(Verdict::Deferred, 0, "first")]);
     assert_eq!(got[0].enhanced, "4.3.4");
@@ -329,7 +332,7 @@ async fn size_limit_bounces_only_if_all_hosts_have_it() {
     let got = send("later.test", body).await;
     assert_eq!(summarize(&got), [(Verdict::Deferred, 451, "first")]);
     assert_eq!(later[1].count("CONNECT"), 1);
-    // What is short enough goes anywhere.
+    // A small enough message is accepted by any host.
     let got = send("none.test", "Subject: x\r\n\r\n").await;
     assert_eq!(summarize(&got), [(Verdict::Delivered, 250, "first")]);
     node.shut_down().await;
@@ -346,7 +349,7 @@ async fn rejection_during_content_is_reported() {
         .await;
     let node = world.node(world.config()).await;
     let line = format!("{}\r\n", "x".repeat(70));
-    // From one write to many fetches: the host closes with the rest unread.
+    // Sizes range from one write to many fetches. The host closes without reading the rest.
     for size in [20 << 10, 200 << 10, 6 << 20] {
         let body = line.repeat(size / line.len());
         let id = world.queue.append("d.test", &["a"], body);

@@ -1,4 +1,4 @@
-//! The choice of a smart host: by the author's domain, and by the daily limit.
+//! Tests smart host selection by author domain and daily quota.
 
 use proto::v1::Verdict::{Deferred, Delivered};
 

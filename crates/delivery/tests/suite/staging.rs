@@ -1,4 +1,4 @@
-//! What is declared of targets and of relays for tests.
+//! Tests LMTP targets and the delivery restrictions of test relays.
 
 use proto::v1::Verdict;
 

@@ -1,4 +1,4 @@
-//! What a tenant cannot achieve by what it declares or writes into From.
+//! Tests that a tenant cannot escape isolation through its resources or its From field.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ fn resource(kind: &str, namespace: &str, name: &str, spec: &str) -> String {
     )
 }
 
-/// A smart host for the return path that the fake queue gives its messages.
+/// Returns a RelayDomain with a smart host for the fake queue's default return path.
 fn with_smart_host(more: &str) -> String {
     let spec = format!(
         "domain: example.com, outbound: {{smartHosts: [{{host: one.test, port: PORT{more}}}]}}"
@@ -62,7 +62,7 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
         ("was.shop.example", "eu.shop.example", after, true),
         ("old.example", "eu.shop.example", before, true),
         ("old.example", "eu.shop.example", after, false),
-        // From an edge that had not heard of the removal yet.
+        // Accepted by an edge node that had not yet seen the removal.
         ("old.example", "old.example", after, true),
         ("old.example", "old.example", late, false),
         ("eu.shop.example", "", late, true),
@@ -90,7 +90,7 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
 async fn mail_waits_while_the_smart_hosts_sender_is_another_tenants() {
     let mut world = TestEnv::new().await;
     let provider = world.remote("one.test", good).await;
-    // Applied one by one, so no check saw both.
+    // Apply the resources separately, so that no validation sees both.
     let mut documents = Documents::default();
     for text in [
         with_smart_host(", sender: ceo@bank.example").replace("PORT", &world.port.to_string()),

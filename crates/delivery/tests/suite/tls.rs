@@ -1,4 +1,4 @@
-//! Next hops with TLS that works, that fails, and that must be.
+//! Tests of opportunistic, failing and required TLS to next hops.
 
 use std::time::Duration;
 
@@ -41,21 +41,21 @@ async fn opportunistic_tls_accepts_any_certificate() {
 
 #[tokio::test]
 async fn failed_handshake_falls_back_to_plaintext_for_one_connection() {
-    // What the host does instead of TLS.
+    // Ways in which the host fails to establish TLS.
     for (at, what) in [
-        // It offers TLS, and says that it has none, or nothing.
+        // The host advertises STARTTLS, then rejects the command or disconnects.
         ("STARTTLS", say("421 4.7.0 TLS not available")),
         ("STARTTLS", Action::Disconnect),
-        // It says that it is ready, and hangs up.
+        // The host accepts STARTTLS, then disconnects.
         ("TLS", Action::Disconnect),
-        // It shakes hands, and then does not like us.
+        // The host completes the handshake, then disconnects.
         ("EHLO", Action::Disconnect),
     ] {
         let mut world = TestEnv::new().await;
         let second = at == "EHLO";
         let remote = world
             .tls_domain("a.test", &Certificate::of("mx.a.test"), move |verb, nth| {
-                // The first EHLO is in clear.
+                // The first EHLO is sent in plaintext.
                 match verb == at && nth == usize::from(second) {
                     true => what.clone(),
                     false => Action::Normal,
@@ -81,7 +81,7 @@ async fn failed_handshake_falls_back_to_plaintext_for_one_connection() {
 
 #[tokio::test]
 async fn defers_when_host_requires_unsupported_tls_version() {
-    // A fatal alert, protocol_version: all that a host of TLS 1.0 says to us.
+    // A fatal `protocol_version` alert, the only response from a host limited to TLS 1.0.
     const ALERT: &str = "\x15\x03\x01\x00\x02\x02\x46";
     for refuses_at in ["EHLO", "MAIL", "RCPT"] {
         let mut world = TestEnv::new().await;
@@ -202,7 +202,7 @@ async fn encrypted_mode_accepts_any_certificate_but_not_plaintext() {
     node.shut_down().await;
 }
 
-/// `required.test` and `wrong.test` are given to their hosts with TLS that is required.
+/// Relay domains whose targets require TLS, plus `off.test`, which disables it.
 const RELAY_DOMAINS: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -237,7 +237,7 @@ async fn required_tls_verifies_certificate_and_never_falls_back() {
     world.catalog = resource::load_dir(vec![("t.yaml".into(), declared)]).unwrap();
     let known = Certificate::of("mx.required.test");
     let right = world.tls_domain("required.test", &known, good).await;
-    // Known, but another host's.
+    // The certificate is trusted but names another host.
     let wrong = world.tls_domain("wrong.test", &known, good).await;
     let unknown = world
         .tls_domain("unknown.test", &Certificate::of("mx.unknown.test"), good)

@@ -1,4 +1,5 @@
-//! A next hop that takes fewer recipients in one transaction than a message has (RFC 5321 section 4.5.3.1.10).
+//! Tests of next hops that limit the number of recipients per transaction (RFC 5321 section
+//! 4.5.3.1.10).
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use proto::v1::RecipientResult;
 use crate::support::remote::{AcceptedMessage, Action, say};
 use crate::support::{TestEnv, eventually};
 
-/// Verdict and code of each; `?` when ambiguous.
+/// Formats each result as verdict and reply code, with `?` if the result is ambiguous.
 fn summaries(results: &[RecipientResult]) -> Vec<String> {
     let word = |result: &RecipientResult| {
         let ambiguous = if result.ambiguous { "?" } else { "" };
@@ -16,7 +17,8 @@ fn summaries(results: &[RecipientResult]) -> Vec<String> {
     results.iter().map(word).collect()
 }
 
-/// At these RCPTs, counted over all transactions, the host says this; else all is well.
+/// Returns a script that replies with `line` to the given RCPT commands, counted across
+/// transactions, and accepts everything else.
 fn at(numbers: &'static [usize], line: &'static str) -> impl Fn(&str, usize) -> Action {
     move |verb, nth| match verb == "RCPT" && numbers.contains(&nth) {
         true => say(line),
@@ -30,14 +32,15 @@ const BODY: &str = "Subject: x\r\n\r\n.\r\n";
 #[tokio::test]
 async fn excess_recipients_are_sent_at_once_on_same_connection() {
     let mut world = TestEnv::new().await;
-    // Two in a transaction: a b | c d | e. Some hosts give no enhanced code, and some the code of old.
+    // Two recipients per transaction: a b | c d | e. Some hosts omit the enhanced code, and some
+    // use the obsolete 552.
     let mut remotes = Vec::new();
     for (number, line) in [
         TOO_MANY,
         "452 too many",
         "552 too many",
         "552 5.5.3 too many",
-        // Postfix sends fifty at once, and few hosts take less.
+        // Postfix sends 50 recipients at once, and few hosts accept fewer.
         "554 5.7.1 Error: too many recipients",
         "451 4.5.3 one at a time",
     ]
@@ -72,16 +75,16 @@ async fn excess_recipients_are_sent_at_once_on_same_connection() {
 #[tokio::test]
 async fn remaining_recipients_are_deferred_without_progress() {
     let mut world = TestEnv::new().await;
-    // RCPTs that are refused and how, the results, and how many transactions there were.
+    // Rejected RCPT commands, their reply, expected results, and expected transaction count.
     let table: [(&[usize], &str, [&str; 3], usize); 5] = [
-        // The second transaction has room for nobody.
+        // The second transaction accepts no recipient.
         (
             &[1, 2, 3, 4],
             TOO_MANY,
             ["Delivered 250", "Deferred 452", "Deferred 452"],
             2,
         ),
-        // It is not about their number.
+        // The rejection is not about the number of recipients.
         (
             &[1, 2],
             "452 4.2.2 mailbox full",
@@ -100,7 +103,7 @@ async fn remaining_recipients_are_deferred_without_progress() {
             ["Delivered 250", "Deferred 450", "Deferred 450"],
             1,
         ),
-        // Nobody was taken.
+        // No recipient was accepted.
         (
             &[0, 1, 2],
             TOO_MANY,
@@ -127,11 +130,12 @@ async fn remaining_recipients_are_deferred_without_progress() {
 #[tokio::test]
 async fn second_transaction_failure_keeps_first_result() {
     let mut world = TestEnv::new().await;
-    // What happens where in the second transaction, and the result of who was too many.
+    // Command in the second transaction, the host's action, and the result for the excess
+    // recipient.
     let table = [
         ("MAIL", say("451 4.3.0 busy"), "Deferred 451"),
         ("MAIL", say("421 4.3.2 closing"), "Deferred 421"),
-        // It had just taken mail of that sender: the refusal is about something else.
+        // The host just accepted mail from this sender, so the rejection has another cause.
         ("MAIL", say("550 5.7.1 not you"), "Deferred 550"),
         ("DATA", say("451 4.3.0 busy"), "Deferred 451"),
         ("DOT", say("554 5.7.1 spam"), "Failed 554"),
@@ -143,7 +147,8 @@ async fn second_transaction_failure_keeps_first_result() {
     for (number, (verb, action, expected)) in table.into_iter().enumerate() {
         let domain = format!("d{number}.test");
         let case = format!("{verb} {action:?}");
-        // Another host would take it: it is not asked, for this one has delivered.
+        // The second MX would accept the message, but is not tried because the first already
+        // accepted a recipient.
         let (first, second) = (format!("mx0.{domain}"), format!("mx1.{domain}"));
         world.mx(&domain, &[(1, &first), (2, &second)]);
         let script = move |at: &str, nth: usize| match (at, nth) {
@@ -185,7 +190,8 @@ async fn no_second_transaction_after_data_failure() {
     node.shut_down().await;
 }
 
-/// The host takes one recipient; what it does in the second transaction is the test's.
+/// Returns a script that accepts one recipient, then performs `action` at `verb` in the second
+/// transaction.
 fn accept_one_recipient_then(verb: &'static str, action: Action) -> impl Fn(&str, usize) -> Action {
     move |at, nth| match (at, nth) {
         ("RCPT", 1) => say(TOO_MANY),
@@ -243,7 +249,7 @@ async fn crash_during_second_transaction_recovers_first_result() {
     for (verb, remote, ..) in &sent {
         eventually(verb, || (remote.count(verb) == 2).then_some(())).await;
     }
-    // The node's death: its files are what is left.
+    // Simulate a crash: only the node's files survive.
     let data = world.dir.path().join("data-after");
     std::fs::create_dir(&data).unwrap();
     std::fs::copy(config.data_dir.join("journal"), data.join("journal")).unwrap();

@@ -1,4 +1,4 @@
-//! A name server on loopback that says what a test tells it, over UDP and TCP. It keeps the questions.
+//! A scripted name server on loopback, over UDP and TCP, that records its queries.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -11,26 +11,27 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 
-/// Octets of an answer over UDP to who does not know EDNS.
+/// Maximum UDP response size in bytes without EDNS.
 const UDP_BYTES_MAX: usize = 512;
 
-/// What it says to one question; `None`: nothing.
+/// The response to one query, or `None` to stay silent.
 pub type Response = Option<Answer>;
 
 #[derive(Clone, Debug)]
 pub struct Answer {
     pub code: ResponseCode,
     pub records: Vec<Record>,
-    /// It finds out what it does not know.
+    /// Sets the RA (recursion available) bit.
     pub recursive: bool,
-    /// It is a server of the zone.
+    /// Sets the AA (authoritative answer) bit.
     pub authoritative: bool,
-    /// It validated the answer, and says so to who asks for that.
+    /// Sets the AD (authentic data) bit if the query requested it.
     pub secure: bool,
     pub after: Duration,
 }
 
-/// Records as `owner TYPE value`; of an MX the value is the host, its preference 10; of a TLSA the data, after 3 1 1. None: the name has none of that kind.
+/// Builds a response from `owner TYPE value` lines. MX records get preference 10, and TLSA records
+/// the parameters 3 1 1. An empty list means no records of that type.
 pub fn records(lines: &[&str]) -> Response {
     let name = |text: &str| Name::from_ascii(format!("{text}.")).unwrap();
     let record = |line: &&str| {
@@ -77,14 +78,15 @@ pub struct FakeNameServer {
 }
 
 impl FakeNameServer {
-    /// The script gets the question, as `mx.example A`, and whether it came with EDNS.
+    /// Starts a server. `script` receives each query, such as `mx.example A`, and whether it used
+    /// EDNS.
     pub async fn start(
         script: impl Fn(&str, bool) -> Response + Send + Sync + 'static,
     ) -> FakeNameServer {
         FakeNameServer::new(0, true, Arc::new(script)).await
     }
 
-    /// The same at this port.
+    /// Starts a server on the given port.
     pub async fn at(
         port: u16,
         script: impl Fn(&str, bool) -> Response + Send + Sync + 'static,
@@ -92,7 +94,7 @@ impl FakeNameServer {
         FakeNameServer::new(port, true, Arc::new(script)).await
     }
 
-    /// The same behind a firewall that lets no TCP through.
+    /// Starts a server that drops TCP connections, as if behind a firewall.
     pub async fn without_tcp(
         script: impl Fn(&str, bool) -> Response + Send + Sync + 'static,
     ) -> FakeNameServer {
@@ -143,7 +145,8 @@ impl FakeNameServer {
         }
     }
 
-    /// All questions since the last call, in order; one over TCP or with EDNS says so.
+    /// Takes the queries received since the last call, in order, annotated if they used TCP or
+    /// EDNS.
     pub fn queries(&self) -> Vec<String> {
         std::mem::take(&mut self.queries.lock().unwrap())
     }

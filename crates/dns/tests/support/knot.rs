@@ -1,4 +1,5 @@
-//! A knot (Debian: package `knot`) with zones of a test, on loopback, or wherever its command runs. Dropped, it is gone.
+//! Runs a Knot DNS server (Debian package `knot`) with test zones. The server stops when it is
+//! dropped.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,14 +10,15 @@ use std::time::{Duration, Instant};
 
 use free_port::free_port_on;
 
-/// It starts and loads in tenths of a second.
+/// Startup timeout. Knot normally starts in tenths of a second.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Where Debian has it, for users whose PATH does not lead there.
+/// Locations of `knotd`. Debian installs it outside a regular user's `PATH`.
 const PROGRAMS: [&str; 2] = ["knotd", "/usr/sbin/knotd"];
-/// Set by `tests/run --allow-missing`: what needs other programs is left out.
+/// Set by `tests/run --allow-missing` to skip tests that need missing programs.
 const SKIP: &str = "POSTROAD_SKIP_INTEROP";
 
-/// A port that is free on all these addresses, for UDP and TCP. `None`: knot is missing, and that was asked for.
+/// Returns a port that is free for UDP and TCP on all addresses, or `None` if Knot is missing and
+/// skipping is allowed.
 pub fn port(addresses: &[IpAddr]) -> Option<u16> {
     if program().is_none() {
         assert!(
@@ -42,19 +44,19 @@ fn program() -> Option<&'static str> {
 pub struct Knot {
     process: Child,
     folder: PathBuf,
-    // Kept for its end.
+    // Held so that the directory is deleted on drop.
     _temporary: tempfile::TempDir,
     listen: String,
     zones: BTreeMap<String, u32>,
 }
 
 impl Knot {
-    /// Starts one with zones: names, and their records but the SOA.
+    /// Starts a server with the given zones, each a name and its records without the SOA.
     pub fn start(address: IpAddr, port: u16, zones: &[(&str, &str)]) -> Knot {
         Knot::start_by(address, port, zones, |program| Command::new(program))
     }
 
-    /// The same by a command that `command` makes of the program.
+    /// Like `start`, but `command` builds the command from the program's path.
     pub fn start_by(
         address: IpAddr,
         port: u16,
@@ -100,7 +102,7 @@ impl Knot {
         knot
     }
 
-    /// Other records for a zone.
+    /// Replaces a zone's records and reloads it.
     pub fn zone(&mut self, zone: &str, records: &str) {
         let serial = self.zones.get_mut(zone).expect("a zone of this server");
         *serial += 1;
@@ -114,7 +116,7 @@ impl Knot {
         assert!(out.status.success(), "{out:?}");
     }
 
-    /// Ends it before its time.
+    /// Stops the server.
     pub fn end(&mut self) {
         drop(self.process.kill());
         drop(self.process.wait());

@@ -1,4 +1,4 @@
-//! DMARC with inherited policies, and that no advice weakens a policy.
+//! Tests of inherited DMARC policies, and that no proposed fix weakens a policy.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ const OWN: &str = "_dmarc.news.eu.shop.example";
 const PARENT: &str = "_dmarc.eu.shop.example";
 const REJECT: &str = "v=DMARC1; p=reject";
 
-/// `sender` is the domain of the return path and of the signature.
+/// Returns the DMARC finding. `sender` is the domain of the return path and of the signature.
 async fn examine(zone: Scripted, sender: &str) -> Finding {
     let doctor = Doctor {
         resolver: Resolver::scripted(Arc::new(zone)),

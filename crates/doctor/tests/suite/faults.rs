@@ -1,11 +1,13 @@
-//! Zones with one fault each: it is found, and the printed remedy alone makes every check pass.
+//! Tests zones with one fault each: the fault is detected, and applying the printed fix makes every
+//! check pass.
 
 use doctor::Check::{self, Dkim, Dmarc, Ehlo, MtaSts, Mx, Ptr, Spf};
 use doctor::Verdict::{self, Fail, Pass, Warn};
 
 use crate::world::{DKIM, DMARC, MX, POLICY, PTR, PTR6, RSA_1024, SPF, STS, World};
 
-/// What is wrong, who says so and how, a piece of the zone or of the policy that the remedy must leave there, and the fault.
+/// Description, expected check and verdict, text that must be in the zone or policy after the fix,
+/// and the function that injects the fault.
 type Fault = (&'static str, Check, Verdict, &'static str, fn(&mut World));
 
 #[rustfmt::skip]
@@ -59,7 +61,7 @@ const FAULTS: &[Fault] = &[
     ("the hoster's reverse name", Ptr, Warn, "", |w| { w.set(PTR, &["ip-25.hoster.example."]); w.set("ip-25.hoster.example. IN A", &["192.0.2.25"]) }),
 ];
 
-/// The policy names this host too, so that only the MX record is wrong.
+/// Adds `host` to the MTA-STS policy, so that only the MX record is wrong.
 fn add_policy_host(world: &World, host: &str) {
     world.serve(Some(&format!("{POLICY}mx: {host}\n")));
 }

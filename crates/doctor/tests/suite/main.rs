@@ -1,4 +1,4 @@
-//! The checks against zones that knot serves, and a policy host that speaks HTTPS.
+//! Runs the checks against zones served by Knot DNS and an HTTPS policy host.
 
 mod dmarc;
 mod faults;

@@ -1,4 +1,5 @@
-//! Verdicts where no record is the remedy: no answer, missing inputs, and what only a person can decide.
+//! Tests of findings that no record can fix: failed lookups, missing inputs, and decisions for the
+//! administrator.
 
 use std::sync::Arc;
 

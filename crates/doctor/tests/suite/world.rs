@@ -1,4 +1,5 @@
-//! A domain that has no fault, with its name server and its policy host, and an administrator who does as told.
+//! Test fixture: a correctly configured domain with its name server and MTA-STS policy host, and a
+//! helper that applies proposed fixes.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -28,7 +29,7 @@ pub const PTR6: &str =
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const ZONES: [&str; 2] = ["example", "arpa"];
 const NS: &str = "@ NS ns1.invalid.\n";
-/// Its record needs two strings.
+/// A key whose TXT record needs two character strings.
 const RSA_2048: &str = "MIIBIjANBgkqhkiG9w0BAQEFAAOCAQ8AMIIBCgKCAQEA4MyH7+sWUWXgzhxjvGRCUQ+POiTvQXLhs6pBWG0VBFE15JJTVpFdrSEPQhJYeLxQx0K3O5ngdHjae8HeR84vq/Tyg+/j1Ba9+0K+D+FS2jdIdHrs9Y3tCE6GwC9RtxbHyERV8BiiQbdfp+ZB4ZqJioMizxicvxUSQ/jwvhyn5/bO/iQ6/suRc1FggPaXvFEJEGrYVoNIt7g6zHuJPlJ7/hjIxLnUxKi4J32pS+O4oRtzjz1qKic87Ie0i6DBBXfHcLgwKdqvzEMbjNdDmQMvPduNLvNQG5dnqtSOCpEpgBR2VNmz6uBIsSqMxR9LTPX4HoIOGvVIaM44QnCr5IMlEwIDAQAB";
 pub const RSA_1024: &str = "MIGfMA0GCSqGSIb3DQEBAQUAA4GNADCBiQKBgQDcLTuuqLeQSINzwvlxd2UAhZoPFyklhCuylVw2xQWgsoZSPqKw/ndeUrljd+mfKar2huvRn44YCRpDbGusHJK56EH5EZi31ejQvsgy4zloZH5iI42ABji8B4dNXCI8rTigmJR0DbwG6/S2NErVT8je0s7PVxcQL42xIdR4e6GZxwIDAQAB";
 
@@ -36,7 +37,7 @@ pub struct World {
     pub subject: Subject,
     /// Lines of zone files.
     pub records: Vec<String>,
-    /// What the policy host serves; `None`: 404.
+    /// The policy that the host serves. `None` makes it return 404.
     policy: Arc<Mutex<Option<String>>>,
     knot: Knot,
     name_server: SocketAddr,
@@ -45,7 +46,7 @@ pub struct World {
 }
 
 impl World {
-    /// `None`: knot is missing, and that was allowed.
+    /// Starts the servers. Returns `None` if Knot is missing and skipping is allowed.
     pub async fn start() -> Option<World> {
         let port = knot::port(&[LOOPBACK])?;
         let names = vec!["mta-sts.shop.example".to_owned()];
@@ -76,7 +77,7 @@ impl World {
         Some(world)
     }
 
-    /// Everything is as it should be.
+    /// Restores the fault-free configuration.
     pub fn reset(&mut self) {
         let key = format!("v=DKIM1; k=rsa; p={RSA_2048}");
         self.subject = Subject {
@@ -113,7 +114,7 @@ impl World {
         self.serve(Some(POLICY));
     }
 
-    /// The records that begin so give way to those that go on so.
+    /// Replaces all records that start with `prefix` by one record per suffix in `suffixes`.
     pub fn set(&mut self, prefix: &str, suffixes: &[&str]) {
         self.records.retain(|line| !line.starts_with(prefix));
         let lines = suffixes.iter().map(|end| format!("{prefix} {end}"));
@@ -124,7 +125,7 @@ impl World {
         *self.policy.lock().unwrap() = policy.map(str::to_owned);
     }
 
-    /// With nothing cached.
+    /// Publishes the zones and runs the checks with an empty DNS cache.
     pub async fn examine(&mut self) -> Vec<Finding> {
         for zone in ZONES {
             let is_in = |line: &&String| line.contains(&format!(".{zone}. IN "));
@@ -146,7 +147,7 @@ impl World {
         doctor.examine(&self.subject).await
     }
 
-    /// Takes the printed lines out of the zone files and puts the others in, without a thought.
+    /// Applies the findings' proposed record and policy changes verbatim.
     pub fn apply_remedies(&mut self, findings: &[Finding]) {
         for finding in findings {
             for line in finding.remove.iter().map(ToString::to_string) {
@@ -183,7 +184,7 @@ async fn serve(listener: TcpListener, tls: TlsAcceptor, policy: Arc<Mutex<Option
             body.len()
         );
         stream.write_all(answer.as_bytes()).await.unwrap();
-        // The client may have left already.
+        // The client may have disconnected already.
         let _ = stream.shutdown().await;
     }
 }

@@ -1,4 +1,4 @@
-//! What a mail server's reply says of a recipient, and for how long that holds.
+//! Classifies and caches mail servers' replies to recipient checks.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -8,29 +8,30 @@ use mail::{Mailbox, Reply};
 use resource::Target;
 use smtp::client::{FailureScope, NextHop, Stage};
 
-/// An address that was made after it was refused is taken soon.
+/// Cache lifetime of a rejection. Short, so that a newly created address soon works.
 const REJECTED_TTL: Duration = Duration::from_secs(5 * 60);
-/// Mail to an address that is gone since is returned, as without the question.
+/// Cache lifetime of an acceptance. Mail to an address deleted meanwhile bounces, as it would
+/// without the check.
 const ACCEPTED_TTL: Duration = Duration::from_secs(60 * 60);
-/// Servers that do not answer cost no other client its time meanwhile.
+/// How long an unanswered check is cached, so that unresponsive servers do not delay other clients.
 const UNANSWERED_TTL: Duration = Duration::from_secs(30);
-/// Answers that are remembered, of about 300 octets each; above it the oldest goes.
+/// Maximum cached answers, about 300 bytes each. The oldest is evicted first.
 const ANSWERS_MAX: usize = 20_000;
-/// Octets of a server's text that the client hears.
+/// Maximum bytes of a server's reply text passed on to the client.
 const TEXT_BYTES_MAX: usize = 200;
 
-/// What is known of a recipient.
+/// The result of a recipient check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// The server would take its mail.
+    /// The server accepts the recipient.
     Accepted,
-    /// It does not exist.
+    /// The recipient does not exist.
     Refused(Refused),
-    /// The server did not say, so its mail is taken.
+    /// The check was inconclusive, so the recipient is accepted.
     Unanswered,
 }
 
-/// Why there is no such recipient.
+/// A server's rejection of a recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refused {
     /// The server's text, for the client.
@@ -40,8 +41,8 @@ pub(crate) struct Refused {
 }
 
 impl Answer {
-    /// By the reply of `server` to RCPT. Only what is about the address refuses it: that a server refuses this relay, or the empty sender
-    /// that it was asked with, says nothing of mail from others.
+    /// Classifies the reply of `server` to RCPT. Only an error about the address counts as a
+    /// rejection. Rejecting this relay or the null sender says nothing about other mail.
     pub fn from_reply(reply: &Reply, server: &str) -> Answer {
         if reply.is_success() {
             return Answer::Accepted;
@@ -85,7 +86,8 @@ impl Answer {
     }
 }
 
-/// The text of a reply without an enhanced code speaks of who sends, which is not who will.
+/// Returns true if reply text without an enhanced code is about the sender, which differs from the
+/// real message's sender.
 fn is_about_sender(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     ["sender", "bounce", "spf", "dmarc"]
@@ -93,14 +95,14 @@ fn is_about_sender(text: &str) -> bool {
         .any(|word| text.contains(word))
 }
 
-/// Whom a question is about: a recipient of these servers, or, without one, the servers themselves.
+/// Cache key: the target servers and a recipient, or `None` for the servers' own availability.
 pub(crate) type CacheKey = (Arc<[Target]>, Option<Mailbox>);
 
-/// Answers that still hold.
+/// Cache of recipient check results.
 #[derive(Debug, Default)]
 pub(crate) struct AnswerCache {
     known: HashMap<CacheKey, (Answer, Instant)>,
-    /// In the order in which they came.
+    /// Keys in insertion order, for eviction.
     order: VecDeque<(CacheKey, Instant)>,
 }
 
@@ -117,7 +119,7 @@ impl AnswerCache {
             let Some((oldest, inserted_at)) = self.order.pop_front() else {
                 return;
             };
-            // It may have been asked again since.
+            // The entry may have been refreshed since.
             if self
                 .known
                 .get(&oldest)

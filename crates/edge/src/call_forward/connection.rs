@@ -1,4 +1,4 @@
-//! A connection to a mail server that is asked for recipients: no message ever goes over it.
+//! An SMTP connection used only for recipient checks. It never carries a message.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -17,23 +17,24 @@ use tokio_util::either::Either;
 
 use super::trust;
 
-/// Octets of one reply; that to EHLO has a few hundred.
+/// Maximum size of a reply in bytes. An EHLO reply has a few hundred.
 const REPLY_BYTES_MAX: u64 = 16 << 10;
-/// A host that is gone leaves time for the next one.
+/// Short enough to leave time for the next host if one is down.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A goodbye that nobody waits for.
+/// Timeout for QUIT. No client waits for it.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Wire = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// An SMTP or LMTP session that is ready for MAIL. Errors are for people; after one the connection is of no more use.
+/// An SMTP or LMTP session that is ready for MAIL. Errors are human-readable and leave the
+/// connection unusable.
 #[derive(Debug)]
 pub(super) struct Connection {
     wire: BufReader<Wire>,
     target: Target,
     /// The CA bundles under which it was opened.
     ca_bundles: Vec<CaBundle>,
-    /// For people.
+    /// Server name for logs and errors.
     pub server: String,
     pub last_used: Instant,
 }
@@ -75,12 +76,12 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Whether a new connection to its target would have the same CA bundles.
+    /// Returns true if a new connection to the same target would use the same CA bundles.
     pub fn has_current_trust(&self, catalog: &Catalog) -> bool {
         trust::bundles(&self.target, catalog).as_ref() == Ok(&self.ca_bundles)
     }
 
-    /// The handshake. What came in clear and was not read yet is gone (RFC 3207 section 4.2).
+    /// Performs the TLS handshake, discarding any unread plaintext (RFC 3207 section 4.2).
     async fn upgrade_to_tls(
         self,
         target: &Target,
@@ -92,7 +93,7 @@ impl Connection {
         };
         let host = target.host.to_string();
         let name = ServerName::try_from(host.trim_end_matches('.').to_owned());
-        // What cannot stand in a certificate as a name is known by its address.
+        // Fall back to the IP address if the host is not a valid TLS server name.
         let name = name.unwrap_or_else(|_| ServerName::from(ip));
         let clients = tls.get(&self.ca_bundles);
         let config = match target.tls {
@@ -124,7 +125,8 @@ impl Connection {
         require_success(reply).map(|reply| Extensions::parse(&reply))
     }
 
-    /// What the server says to RCPT, from nobody: a sender would be checked too.
+    /// Returns the server's reply to RCPT. Uses the null sender, because the server would also
+    /// check a real one.
     pub async fn check_recipient(&mut self, recipient: &Mailbox) -> Result<Reply, String> {
         self.command("MAIL FROM:<>")
             .await
@@ -136,7 +138,7 @@ impl Connection {
         }
     }
 
-    /// Ready for the next question.
+    /// Sends RSET to prepare for the next check.
     pub async fn reset(&mut self) -> Result<(), String> {
         self.command("RSET").await.and_then(require_success)?;
         self.last_used = Instant::now();
@@ -173,7 +175,7 @@ impl Connection {
     }
 }
 
-/// The reply, when it is 2yz.
+/// Returns the reply if it is 2xx, and an error otherwise.
 fn require_success(reply: Reply) -> Result<Reply, String> {
     match reply.is_success() {
         true => Ok(reply),

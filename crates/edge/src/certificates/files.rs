@@ -1,4 +1,4 @@
-//! Which pairs a directory has, and whether its files are those of the last look, without reading them.
+//! Lists a directory's certificate/key pairs and detects changes without reading the files.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,7 +13,7 @@ pub(super) const CERTIFICATE: &str = "tls.crt";
 /// The private key, PEM.
 pub(super) const KEY: &str = "tls.key";
 
-/// The root that made it, PEM, where clients have it already.
+/// The issuing root CA, PEM, if clients already trust it.
 pub(super) const ROOT_CA: &str = "ca.crt";
 
 /// The pairs of a directory by name, with the stamps of their files.
@@ -28,14 +28,14 @@ impl Stamps {
         self.pairs.keys().map(String::as_str)
     }
 
-    /// How many there are, if that is more than are used.
+    /// Returns the number of pairs found if it exceeds the limit.
     pub(super) fn too_many(&self) -> Option<usize> {
         self.too_many
     }
 }
 
-/// Looks at `dir`: at itself, and at each directory in it that has a certificate or a key. Names with a dot in front are the kubelet's
-/// own business.
+/// Scans `dir` and each subdirectory for certificates and keys. Skips names starting with a dot,
+/// which the kubelet uses internally.
 pub(super) fn stamps(dir: &Path) -> io::Result<Stamps> {
     let mut pairs = BTreeMap::new();
     let mut add = |name: &str, dir: &Path| {

@@ -11,7 +11,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::files::{CERTIFICATE, KEY, ROOT_CA};
 
-/// A certificate that fits its key.
+/// A certificate and its matching private key.
 #[derive(Debug)]
 pub(super) struct CertificatePair {
     pub(super) key: Arc<CertifiedKey>,
@@ -19,20 +19,20 @@ pub(super) struct CertificatePair {
     pub(super) alternative: Option<Arc<CertifiedKey>>,
     /// DNS names of the certificate, lower case; a wildcard as `*.example.org`.
     pub(super) names: Vec<String>,
-    /// When it begins, seconds since the Unix epoch.
+    /// Start of the validity period, in Unix seconds.
     pub(super) not_before: i64,
-    /// When it ends, seconds since the Unix epoch.
+    /// End of the validity period, in Unix seconds.
     pub(super) not_after: i64,
-    /// Whose certificate its chain lacks.
+    /// The issuer whose certificate is missing from the chain.
     missing_issuer: Option<String>,
 }
 
 /// Why clients may refuse a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Flaw {
-    /// It ended so many seconds ago.
+    /// The certificate expired this many seconds ago.
     Expired(i64),
-    /// It begins in so many seconds.
+    /// The certificate becomes valid in this many seconds.
     NotYetValid(i64),
     /// The chain ends before a CA that clients know.
     Incomplete(String),
@@ -62,7 +62,7 @@ impl fmt::Display for Flaw {
     }
 }
 
-/// A span as a person says it.
+/// Formats a duration in human-readable units.
 fn format_duration(seconds: i64) -> String {
     match seconds {
         ..120 => format!("{seconds} s"),
@@ -77,7 +77,7 @@ fn format_duration(seconds: i64) -> String {
 pub(super) struct PairError {
     /// What is wrong with which file, and what to do.
     pub(super) text: String,
-    /// The system did not let us read it.
+    /// The failure was an I/O error.
     pub(super) is_io_error: bool,
 }
 
@@ -117,17 +117,17 @@ impl CertificatePair {
         })
     }
 
-    /// The certificate of a key, with its chain. `dir`: where the root may lie that made it.
+    /// Builds a pair from a chain and its key. `dir` may contain the issuing root CA.
     ///
     /// # Errors
-    /// What is wrong with the key, as what follows its file's name.
+    /// Returns a description of the key's problem, worded to follow its file name.
     pub(super) fn from_chain(
         chain: Vec<Certificate>,
         key: &PrivateKey,
         dir: &Path,
     ) -> Result<CertificatePair, String> {
         let der = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()));
-        // What the library says of a key is not passed on.
+        // Do not expose the library's error, since it concerns a private key.
         let key = aws_lc_rs::default_provider().key_provider.load_private_key(der).map_err(|_| {
             "holds a key that TLS cannot use; RSA of 2048 to 8192 bits, P-256, P-384, P-521 and Ed25519 can be"
         })?;
@@ -157,17 +157,17 @@ impl CertificatePair {
         self.names.iter().any(|own| own == name)
     }
 
-    /// The same certificate.
+    /// Returns true if both pairs have the same certificate chain.
     pub(super) fn has_same_chain(&self, other: &CertificatePair) -> bool {
         self.key.cert == other.key.cert
     }
 
-    /// Its time has come and is not over, at these seconds since the Unix epoch.
+    /// Returns true if the certificate is valid at `now`, in Unix seconds.
     pub(super) fn is_valid(&self, now: i64) -> bool {
         (self.not_before..=self.not_after).contains(&now)
     }
 
-    /// Why clients may refuse it.
+    /// Returns the reason clients may reject the certificate, if any.
     pub(super) fn flaw(&self, now: i64) -> Option<Flaw> {
         match now {
             _ if now > self.not_after => Some(Flaw::Expired(now - self.not_after)),
@@ -177,8 +177,8 @@ impl CertificatePair {
     }
 }
 
-/// Whose certificate is missing between a certificate and the CAs that clients know. A root need not be sent, and one of a person's own
-/// lies beside it, where cert-manager puts it too.
+/// Returns the issuer missing between the chain and a trusted root. The root itself need not be
+/// sent. A private root is read from `dir`, where cert-manager also puts it.
 fn lacks(chain: &[Certificate], dir: &Path) -> Option<String> {
     let linked = chain
         .windows(2)
@@ -186,7 +186,7 @@ fn lacks(chain: &[Certificate], dir: &Path) -> Option<String> {
         .count();
     let last = &chain[linked];
     let issuer = last.issuer_der();
-    /// An anchor's name stands without its tag and length: octets of both at most.
+    /// Maximum bytes of the DER tag and length, which a trust anchor's subject omits.
     const HEADER_MAX: usize = 4;
     let is_known = || {
         let is_it = |root: &[u8]| {

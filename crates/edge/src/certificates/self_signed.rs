@@ -1,5 +1,6 @@
-//! A certificate for who was given none, so that clients can log in under TLS. It proves nothing: clients that check certificates have to
-//! be told to trust it. Clients that cannot use its ECDSA key get a second one with an RSA key.
+//! Generates a self-signed certificate when none is configured, so that clients can log in over
+//! TLS. Clients that verify certificates must be configured to trust it. Clients without ECDSA
+//! support get a second, RSA certificate.
 
 use std::fs;
 use std::io::{self, Write};
@@ -19,11 +20,11 @@ use super::{
     CertificateError, CertificatePair, CertificateSet, Certificates, TOP_LEVEL_NAME, unix_now,
 };
 
-/// Nobody replaces it by hand.
+/// Long, because nobody renews this certificate by hand.
 const VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
-/// It begins this long before it is made: clocks of machines differ.
+/// How far the validity period is backdated to allow for clock skew.
 const BACKDATED: Duration = Duration::from_secs(24 * 60 * 60);
-/// A kept one that ends within this time is made again, seconds.
+/// A stored certificate that expires within this many seconds is regenerated.
 const RENEWED_BEFORE: i64 = 90 * 24 * 60 * 60;
 
 /// A certificate and its key, PEM.
@@ -33,11 +34,12 @@ struct GeneratedPem {
 }
 
 impl Certificates {
-    /// Makes a certificate for these names, the first of which is the server's own. `storage_dir`: a directory where it lies for the next start,
-    /// so that clients may be told to trust it; `None`: it lives as long as the process.
+    /// Generates a certificate for `names`, the first of which is the server's own. If
+    /// `storage_dir` is set, the certificate is stored there and reused after a restart, so clients
+    /// can be configured to trust it.
     ///
     /// # Errors
-    /// There is no name, or the directory cannot be written.
+    /// Fails if there is no name or the directory cannot be written.
     pub fn self_signed(
         names: &[String],
         storage_dir: Option<&Path>,
@@ -65,7 +67,7 @@ impl Certificates {
                 && name.is_some_and(|name| pair.has_name(&name))
         };
         if !CertificatePair::read(dir).is_ok_and(|pair| is_good(&pair)) {
-            // Both at once, so that the file that clients copy is complete.
+            // Generate both now, so that the file that clients copy is complete.
             let mut generated = make(names, &PKCS_ECDSA_P256_SHA256)?;
             let rsa = make(names, &PKCS_RSA_SHA256)?;
             generated.certificate.push_str(&rsa.certificate);
@@ -81,7 +83,7 @@ impl Certificates {
         Ok(certificates)
     }
 
-    /// It was made for want of another one.
+    /// Returns true if the certificate was generated because none was configured.
     pub fn is_self_signed(&self) -> bool {
         self.is_self_signed
     }
@@ -135,7 +137,7 @@ fn make(
     make().map_err(|error: rcgen::Error| CertificateError::Make(error.to_string()))
 }
 
-/// The key first: a certificate without its key would be complained of.
+/// Writes the key first, because a certificate without its key would be logged as an error.
 fn write(dir: &Path, generated: &GeneratedPem) -> io::Result<()> {
     fs::create_dir_all(dir)?;
     for (name, text) in [(KEY, &generated.key), (CERTIFICATE, &generated.certificate)] {

@@ -1,4 +1,4 @@
-//! Directories of certificates as people and the kubelet write them.
+//! Tests for loading certificate directories written by hand or by the kubelet.
 
 use std::os::unix::fs::symlink;
 
@@ -17,7 +17,7 @@ fn write(dir: &Path, (certificate, key): &(String, String)) {
     std::fs::write(dir.join("tls.key"), key).unwrap();
 }
 
-/// As the kubelet writes a Secret: the files are links through `..data`, and one rename changes all of them.
+/// Writes a pair as the kubelet writes a Secret: symlinks through `..data`, swapped by one rename.
 fn mount(dir: &Path, version: &str, pair: &(String, String)) {
     let hidden = dir.join(format!("..{version}"));
     write(&hidden, pair);
@@ -83,13 +83,13 @@ fn kubelet_symlink_swap_triggers_reload() {
     assert_eq!(chosen(&certificates, None), "two.test");
 }
 
-/// It was read again only when a file changed.
+/// An I/O error must be retried even if no file changes.
 #[test]
 fn a_pair_that_could_not_be_read_is_tried_again() {
     let dir = tempfile::tempdir().unwrap();
     write(dir.path(), &made(&["old.test"]));
     let certificates = Certificates::load(dir.path(), None).unwrap();
-    // Nobody can read a directory as a file.
+    // Reading a directory as a file always fails.
     std::fs::remove_file(dir.path().join("tls.key")).unwrap();
     std::fs::create_dir(dir.path().join("tls.key")).unwrap();
     let (seen, again) = certificates.poll(None, false, unix_now());
@@ -97,7 +97,7 @@ fn a_pair_that_could_not_be_read_is_tried_again() {
     assert_eq!(certificates.set().unreadable_dirs, [dir.path()]);
     assert_eq!(chosen(&certificates, None), "old.test");
 
-    // It can be, and looks as at the last look.
+    // The key is readable again, but the stamps appear unchanged.
     std::fs::remove_dir(dir.path().join("tls.key")).unwrap();
     write(dir.path(), &made(&["new.test"]));
     let seen = stamps(dir.path()).unwrap();
@@ -175,7 +175,8 @@ fn a_directory_without_a_usable_pair_is_an_error_that_says_why() {
 
 const DAY: i64 = 24 * 60 * 60;
 
-/// A certificate of `name` for these days from now on, made by `issuer` or by itself, and its key.
+/// Generates a key and a certificate for `name`, valid for `days` relative to now, signed by
+/// `issuer` or self-signed.
 fn generate_certificate(
     name: &str,
     days: std::ops::Range<i64>,
@@ -203,7 +204,7 @@ fn valid(name: &str, days: std::ops::Range<i64>) -> (String, String) {
     (certificate, key.serialize_pem())
 }
 
-/// A CA, made by another or by itself: its certificate, and what it signs with.
+/// Generates a root or intermediate CA and returns its certificate and signer.
 fn authority(
     name: &str,
     issuer: Option<&rcgen::Issuer<'static, rcgen::KeyPair>>,
@@ -299,7 +300,7 @@ fn a_chain_is_sorted_and_a_missing_part_is_named() {
     }
     assert_eq!(read(&[&own]), ("mx.test".into(), lacks("Our Issuing CA")));
     assert_eq!(read(&[&own, &middle]).1, lacks("Our Root"));
-    // Clients have it, says who put it there.
+    // A root in `ca.crt` is assumed to be trusted by clients.
     std::fs::write(dir.path().join("ca.crt"), &root).unwrap();
     assert_eq!(
         read(&[&middle, &own]),

@@ -1,4 +1,5 @@
-//! What mail passes beyond the relay decision: block lists at RCPT, and at the final dot verification and then milters.
+//! Checks beyond the relay decision: block lists at RCPT, then verification and milters at the
+//! final dot.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,19 +23,21 @@ use crate::{forged, milters};
 
 /// Why a message does not go to the queue.
 pub(super) enum NotQueued {
-    /// With the word for metrics and the log.
+    /// Rejected, with the reply and a reason label for metrics and logs.
     Refused(Reply, &'static str),
-    /// A milter wants the client to hear 250 all the same.
+    /// A milter discarded the message. The client still gets 250.
     Discarded(Ulid),
 }
 
 impl SessionDriver {
-    /// The client's own address; `None`: we see only that of something in front of us, of which neither SPF nor a list says anything.
+    /// Returns the client's address for SPF and block lists, or `None` if only a proxy's address is
+    /// known.
     fn checked_address(&self) -> Option<IpAddr> {
         self.peer.counted_address(self.node.address_source())
     }
 
-    /// RCPT: refuses a client that may not relay and is on a block list. The lists are asked once a session.
+    /// Rejects a recipient if the client is on a block list and may not relay. The lists are
+    /// queried once per session.
     pub(super) async fn check_block_lists(&mut self, recipient: &Mailbox) -> io::Result<Verdict> {
         if self.transaction.is_submission {
             return Ok(Ok(()));
@@ -43,13 +46,13 @@ impl SessionDriver {
             let lists = self.node.settings().block_lists;
             let mut listed = Vec::new();
             if let Some(client) = self.checked_address().filter(|_| !lists.is_empty()) {
-                // What was answered before does not wait for it.
+                // Send pending replies before the lookup.
                 self.flush().await?;
                 listed = Box::pin(self.node.block_lists.lookup(&lists, client)).await;
             }
             self.block_list_hits = Some(listed);
         }
-        // RFC 5321 section 4.5.1: whoever is listed by mistake must be able to say so.
+        // RFC 5321 section 4.5.1: a client listed by mistake must be able to reach the postmaster.
         if recipient.local().eq_ignore_ascii_case("postmaster") {
             return Ok(Ok(()));
         }
@@ -61,7 +64,8 @@ impl SessionDriver {
         Ok(refusal.map_or(Ok(()), Err))
     }
 
-    /// A recipient was taken. The lookups begin with the first that wants results, and run while the content comes.
+    /// Starts verification at the first accepted recipient that needs it. The lookups run while the
+    /// content arrives.
     pub(super) fn begin_verification(&mut self, recipient: &Mailbox) {
         let Some(catalog) = self.node.catalog() else {
             return;
@@ -83,7 +87,8 @@ impl SessionDriver {
         self.transaction.verification = Some(Box::new(verification));
     }
 
-    /// The recipient is in an inbound domain of a tenant to which the client is a stranger.
+    /// Returns true if the recipient is in an inbound domain of a tenant that the client does not
+    /// belong to.
     fn is_for_another_tenant(&self, catalog: &Catalog, recipient: &Mailbox) -> bool {
         let Some(inbound) = catalog.inbound(recipient.destination().as_str()) else {
             return false;
@@ -96,14 +101,14 @@ impl SessionDriver {
         policy::is_external_to(catalog, &self.client(), sender, &inbound.tenant)
     }
 
-    /// The final dot: all that depends on the authors of a submitted message.
+    /// Runs the checks that depend on a submitted message's authors, at the final dot.
     pub(super) fn check_authors(
         &self,
         authors: Result<&Authors, &AuthorError>,
         transaction: &mut Transaction,
         incoming: &mut IncomingMessage,
     ) -> Result<(), NotQueued> {
-        // Its header may not have been read, and it has a reply already.
+        // A failed message already has a reply, and its header may not have been parsed.
         if incoming.has_failed() {
             return Ok(());
         }
@@ -121,7 +126,8 @@ impl SessionDriver {
         Ok(())
     }
 
-    /// Content is next: what is to be done with it. `None`: nothing, as for most mail of submitters.
+    /// Builds the inspection plan before the content starts. Returns `None` if no inspection is
+    /// needed, as for most submitted mail.
     pub(super) fn plan(
         &mut self,
         catalog: &Catalog,
@@ -130,7 +136,7 @@ impl SessionDriver {
         let settings = catalog.edge().unwrap_or(&self.node.config.settings);
         let submits = self.transaction.is_submission;
         let milters = milters::chain(&settings.milters, submits);
-        // The servers of inbound domains believe our id, whoever sent the mail.
+        // Servers of inbound domains trust our authserv-id, regardless of who sent the mail.
         let is_inbound = |to: &Mailbox| catalog.inbound(to.destination().as_str()).is_some();
         let removes_forged = !submits || envelope.recipients.iter().any(is_inbound);
         if !removes_forged && milters.is_empty() {
@@ -155,7 +161,8 @@ impl SessionDriver {
         listed.unwrap_or_default()
     }
 
-    /// The final dot of a message that has a plan. After `Ok` all its content, and our fields, are on their way to the queue.
+    /// Completes verification and runs milters at the final dot. On success, all content and our
+    /// header fields have been passed on for appending.
     pub(super) async fn check(
         &mut self,
         inspection: Inspection,
@@ -192,7 +199,7 @@ impl SessionDriver {
             fields.insert_str(0, &results.field(&plan.id));
             client_name = results.iprev.name;
         }
-        // `held` stays, and counts the content, until that has gone on.
+        // Keep `held` alive so that the content stays counted until it has been passed on.
         let content = held.as_mut().map(|held| std::mem::take(&mut held.content));
         let mut content = content.unwrap_or_default();
         if plan.milters.is_empty() {
@@ -258,7 +265,7 @@ impl SessionDriver {
     }
 }
 
-/// For metrics and the log.
+/// Records verification results in the metrics and the log findings.
 fn record_results(results: &Results, findings: &mut Findings) {
     let [spf, dkim, dmarc] = [
         ("spf", results.spf().outcome),
@@ -274,7 +281,8 @@ fn record_results(results: &Results, findings: &mut Findings) {
     (findings.spf, findings.dkim, findings.dmarc) = (spf, dkim, dmarc);
 }
 
-/// Refuses where the author's domain asks for that (RFC 9989 section 5.4) and the recipients' domains agree.
+/// Rejects the message if the author's DMARC policy asks for it (RFC 9989 section 5.4) and the
+/// recipients' domains enforce DMARC.
 fn enforce_dmarc(modes: VerificationModes, results: &Results) -> Result<(), Reply> {
     let dmarc = results.dmarc();
     let disposition = match results.disposition() {

@@ -1,4 +1,4 @@
-//! Answers what a session asks, by the rules of the crate `policy` and what is declared at present.
+//! Answers the SMTP session's policy questions using the `policy` crate and the current catalog.
 
 use std::io;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ impl SessionDriver {
         Ok(())
     }
 
-    /// What is declared at present.
+    /// Returns the current catalog, or a refusal if there is none yet.
     pub(super) fn catalog(&self) -> Verdict<Arc<Catalog>> {
         let catalog = self.node.catalog();
         catalog.ok_or_else(|| Refusal::from_reply(Reply::no_configuration()))
@@ -77,7 +77,7 @@ impl SessionDriver {
         }
     }
 
-    /// Whether the client may send so, how much, and whether it may relay.
+    /// Checks the sender and starts a transaction with its quota and relay permission.
     fn sender(&self, return_path: &ReversePath) -> Verdict<Transaction> {
         let (catalog, client) = (self.catalog()?, self.client());
         policy::sender(&catalog, &client, return_path)?;
@@ -132,7 +132,7 @@ impl SessionDriver {
         }))
     }
 
-    /// On whose account mail to `taker` is accepted.
+    /// Decides whether mail to `taker` is accepted, and for which tenant and class.
     fn admission(&self, taker: &Mailbox, postmaster: bool) -> Verdict<Admission> {
         let return_path = self.transaction.return_path.as_ref();
         let sender = return_path.and_then(ReversePath::mailbox);
@@ -157,7 +157,7 @@ impl SessionDriver {
         Ok(admission)
     }
 
-    /// Refuses an address of ours that does not exist.
+    /// Rejects a nonexistent recipient in an inbound domain.
     async fn check_recipient_exists(&mut self, recipient: &Mailbox) -> io::Result<Verdict> {
         let catalog = match self.catalog() {
             Ok(catalog) => catalog,
@@ -168,7 +168,7 @@ impl SessionDriver {
             Ok(None) => return Ok(Ok(())),
             Err(refusal) => return Ok(Err(refusal)),
         };
-        // What was answered before does not wait for it.
+        // Send pending replies before the recipient check.
         self.flush().await?;
         let asker = CheckContext {
             hostname: &self.hostname,
@@ -186,7 +186,7 @@ impl SessionDriver {
         }))
     }
 
-    /// Takes a recipient into the transaction, if there is room for it.
+    /// Adds a recipient to the transaction if the quota and size limits allow it.
     fn add_recipient(
         &mut self,
         mailbox: &Mailbox,
@@ -253,7 +253,8 @@ impl SessionDriver {
         Ok(())
     }
 
-    /// The final dot. 250 is said here and nowhere else, after the append committed or a milter discarded the message.
+    /// Handles the final dot. Only this function replies 250 to a message, after the append has
+    /// committed or a milter has discarded it.
     async fn commit(&mut self, mut commit: Commit) -> Answer {
         let mut transaction = std::mem::take(&mut self.transaction);
         let Some(mut incoming) = transaction.incoming.take() else {
@@ -278,7 +279,7 @@ impl SessionDriver {
                 &mut findings,
             ))
             .await;
-            // Name servers and milters have metrics of their own.
+            // DNS lookups and milters have their own latency metrics.
             began = Instant::now();
         }
         match checked {

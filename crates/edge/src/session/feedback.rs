@@ -6,8 +6,9 @@ use policy::{Admission, Refusal, Verdict};
 use super::SessionDriver;
 
 impl SessionDriver {
-    /// The verdict if this recipient, or an earlier one, is a feedback address. Such a message has one recipient only, because it is
-    /// queued with the null return path and may be forwarded to another domain.
+    /// Returns a verdict if this or an earlier recipient is a feedback address. Such a message may
+    /// have only one recipient, because it is queued with the null return path and may be forwarded
+    /// to another domain.
     pub(super) fn feedback(&self, recipient: &Mailbox) -> Option<Verdict<Admission>> {
         let catalog = self.node.catalog()?;
         let admission = policy::feedback(&catalog, recipient);
@@ -18,7 +19,7 @@ impl SessionDriver {
             let reason = "a bounce or complaint needs a transaction of its own";
             return Some(Err(Refusal::new(Reply::too_many_recipients(), reason)));
         }
-        // Until then an older delivery node could lease the message, and would send it on.
+        // Before format version 5, an older delivery node could lease the message and relay it.
         if !self.node.appender.queue.records().available() {
             let reason = "late bounces need version 5 of the stored format; `postroad upgrade` shows what it waits for";
             return Some(Err(Refusal::new(Reply::try_again(), reason)));

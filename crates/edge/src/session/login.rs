@@ -1,4 +1,4 @@
-//! AUTH: whose password or token it is, and what a client hears that does not know it.
+//! Handles AUTH: checks passwords and tokens, and delays failed attempts.
 
 use std::io;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use smtp::server::Answer;
 use super::SessionDriver;
 use crate::{lock, logins, permit, ready};
 
-/// Characters that the log shows of a username that no account has. People type their password where the name belongs.
+/// Number of characters logged for an unknown username, since it may be a mistyped password.
 const UNKNOWN_USERNAME_LOG_CHARS: usize = 3;
 
 impl SessionDriver {
@@ -21,7 +21,7 @@ impl SessionDriver {
             count("accepted");
             return Ok(Answer::Accept);
         }
-        // What was answered before does not wait for it.
+        // Send pending replies before the slow check.
         self.flush().await?;
         let catalog = match self.catalog() {
             Ok(catalog) => catalog,
@@ -33,7 +33,7 @@ impl SessionDriver {
             return Ok(Answer::Refuse(Reply::too_many_sessions()));
         }
         let found = catalog.account(&username).cloned();
-        // Its Secret is not there yet, or it has none: nobody knows its password.
+        // Treat an account without verifiers as unknown: its Secret is missing or has not arrived.
         let found = found.filter(|account| !account.verifiers.is_empty());
         let mut client = self.client();
         let mut shown = None;
@@ -94,8 +94,9 @@ impl SessionDriver {
         address.map(permit::source)
     }
 
-    /// Failed logins under this name occupy half of the sessions that the source may have. A further password is not checked: an answer
-    /// without a delay would let the client guess at full speed.
+    /// Returns true if failed logins for this username occupy more than half of the source's
+    /// sessions. Further passwords are then not checked, since an undelayed reply would allow
+    /// guessing at full speed.
     fn has_too_many_delayed_logins(&self, username: &str) -> bool {
         let (source, settings) = (self.source(), self.node.settings());
         let max_sessions = source.map_or(settings.connections, |_| settings.connections_per_source);
@@ -103,7 +104,7 @@ impl SessionDriver {
         waiting > max_sessions / 2
     }
 
-    /// Says why in the log, and lets the client wait.
+    /// Logs the failed login and returns the rejection after a delay.
     async fn refuse_login(&self, client: &Client, username: &str, refusal: &Refusal) -> Answer {
         let first = username.chars().take(UNKNOWN_USERNAME_LOG_CHARS);
         let first: String = first.filter(|c| !c.is_control()).collect();
@@ -121,7 +122,7 @@ impl SessionDriver {
     }
 }
 
-/// Why a login is refused, as the metric has it.
+/// Returns the metric label for a failed login.
 fn reason(client: &Client, knows_password: bool) -> &'static str {
     match &client.account {
         None => "unknown_username",

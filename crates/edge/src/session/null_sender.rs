@@ -12,8 +12,8 @@ use crate::append_request::RecipientBudget;
 use crate::quota::QuotaReservation;
 
 impl SessionDriver {
-    /// Gives such a message to its tenant and counts it against that tenant's limits. Does nothing
-    /// for other mail.
+    /// Assigns a null-sender message to its tenant and counts it against that tenant's limits. Does
+    /// nothing for other mail.
     pub(super) fn assign_null_sender(
         &self,
         catalog: &Catalog,

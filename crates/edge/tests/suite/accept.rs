@@ -1,11 +1,11 @@
-//! Conversations with an edge whose queue is real as far as the edge can see.
+//! End-to-end tests of accepting mail, against a fake queue.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::world::{Client, World, catalog};
 
-/// Nothing needs to be added to it.
+/// A complete header that needs no repair.
 const WHOLE_HEADER: &[u8] =
     b"From: a@client.example\r\nDate: Thu, 17 Dec 2026 10:00:00 +0000\r\nMessage-ID: <1@client.example>\r\n\r\n";
 const CONTENT: &[u8] = b"Message-ID: <1@client.example>\r\nFrom: a@client.example\r\nDate: Thu, 17 Dec 2026 10:00:00 +0000\r\n\r\nline  \t\r\n\xff\x00 odd octets stay\r\n\r\n";
@@ -91,14 +91,14 @@ async fn outcomes_of_the_queue_become_replies() {
         assert!(response.starts_with(reply), "{sender}: {response}");
     }
     assert_eq!(world.store.messages().len(), 1);
-    // Written and never answered: the connection ends without a word.
+    // The queue never answers, so the connection closes without a reply.
     let response = client
         .mail("never@client.example", &["b@else.example"], b"a: b\r\n\r\n")
         .await;
     assert_eq!(response, "");
 }
 
-/// They were refused, and other servers take them.
+/// Other servers accept these nonstandard addresses, so the edge must too.
 #[tokio::test]
 async fn nonstandard_addresses_get_correct_tenant_and_destination() {
     let world = World::new().await;
@@ -176,7 +176,7 @@ async fn a_large_message_goes_in_chunks_and_is_whole() {
         .flat_map(|n| format!("{n} {line}\r\n").into_bytes())
         .collect();
     let content = [WHOLE_HEADER, &content].concat();
-    // Two at once with the least memory: each waits for the other's chunks, none for ever.
+    // Two concurrent messages with minimal memory wait for each other but do not deadlock.
     let (mut one, mut two) = (world.client().await, world.client().await);
     let to = ["b@else.example"];
     let replies = tokio::join!(
@@ -204,7 +204,8 @@ async fn a_large_message_goes_in_chunks_and_is_whole() {
     }
 }
 
-/// Memory so short that each read of a client would become a chunk: a message may have 256, and 8 MiB came to more.
+/// Under memory pressure each read could become a chunk, which would exceed the limit of 256
+/// chunks.
 #[tokio::test]
 async fn a_large_message_passes_when_memory_is_short() {
     let world = World::with(|config| config.body_bytes = 0, Duration::from_secs(120)).await;
@@ -281,7 +282,7 @@ async fn aborted_upload_is_discarded() {
         .await
         .expect("the queue is told");
     }
-    // What was appended is not touched: the chunks of a message stay its body.
+    // The chunks of a queued message are kept, since they are its body.
     let mut client = world.client().await;
     let content = format!("a: b\r\n\r\n{content}");
     let to = ["b@else.example"];
@@ -353,7 +354,7 @@ async fn session_limit_per_source_is_enforced() {
             .starts_with("421 4.7.0")
     );
     drop(one);
-    // Its place is free as soon as the edge has seen it go.
+    // The slot is freed once the edge notices the disconnect.
     let again = async {
         while !Client::connect(world.address)
             .await

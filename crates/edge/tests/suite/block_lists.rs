@@ -15,7 +15,7 @@ fn answer(dns: &dns::Scripted, zone: &str, client: &str, answer: &str) {
     dns.set_addresses(&name, AddressAnswer::Found(vec![answer.parse().unwrap()]));
 }
 
-/// A list that passes its controls and has `STRANGER` and `SUBMITTER`.
+/// Starts an edge with a working block list that lists `STRANGER` and `SUBMITTER`.
 async fn listing(version: u32, zone: &str, more: &str) -> InboundFixture {
     let pool = format!("postmaster: root@else.example, blockLists: [{{zone: {zone}{more}}}]");
     let border = InboundFixture::with(version, &pool, |_| {}).await;

@@ -1,5 +1,5 @@
-//! What a message costs the edge: printed, never asserted.
-//! `cargo test -p edge --release --test suite cost -- --ignored --nocapture`
+//! Benchmarks of the edge's CPU cost. Results are printed, not asserted. Run with `cargo test -p
+//! edge --release --test suite cost -- --ignored --nocapture`.
 
 use std::time::{Duration, Instant};
 
@@ -56,7 +56,7 @@ async fn cost_of_a_message_on_a_kept_connection() {
     edge.shutdown_background();
 }
 
-/// Each with a connection and a TLS handshake of its own, as applications do that send now and then.
+/// Each login uses a new connection and TLS handshake, as occasional senders do.
 #[tokio::test]
 #[ignore = "prints figures for a person"]
 async fn cost_of_a_login() {
@@ -87,7 +87,8 @@ async fn cost_of_a_login() {
     edge.shutdown_background();
 }
 
-/// An application that repeats a wrong password without a pause, over ten connections at once, and another one that logs in meanwhile.
+/// An application that repeats a wrong password without a pause, over ten connections at once, and
+/// another one that logs in meanwhile.
 #[tokio::test]
 #[ignore = "prints figures for a person"]
 async fn others_log_in_while_one_repeats_a_wrong_password() {

@@ -1,4 +1,4 @@
-//! What clients meet before they may say anything, and the one mailbox that every server has.
+//! Tests for the greeting delay and the postmaster mailbox.
 
 use std::time::Duration;
 
@@ -48,7 +48,7 @@ async fn the_postmaster_is_reachable_by_anybody_once_it_is_declared() {
         assert_eq!(facts.items[0].recipients[0].address, "ops@else.example");
         assert_eq!(facts.tenant, "default");
     }
-    // Nobody else is.
+    // Other addresses are still rejected.
     assert!(
         client
             .command("MAIL FROM:<x@spam.example>")

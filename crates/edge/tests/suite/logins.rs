@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 use crate::tls::{Secured, secure};
 use crate::world::{Client, DECLARED, World, catalog};
 
-/// An account that may send as client.example; `more` ends its spec.
+/// Returns config with an account that may send as client.example. `more` is appended to its spec.
 pub fn with_account(more: &str) -> String {
     let verifier = Verifier::from_password("right", [1; sasl::SALT_BYTES]);
     format!(
@@ -26,12 +26,12 @@ spec: {{username: ann, senders: [client.example], verifiers: ['{verifier}']{more
     )
 }
 
-/// An edge without a certificate of its own, where somebody has an account.
+/// Starts an edge with a self-signed certificate and one account.
 pub async fn world(auth: AuthUse, more: &str) -> World {
     world_on(Handle::current(), auth, more).await
 }
 
-/// The same on a runtime of its own.
+/// Like `world`, but runs the edge on the given runtime.
 pub async fn world_on(runtime: Handle, auth: AuthUse, more: &str) -> World {
     let adjust = |config: &mut Config| {
         let made = Certificates::self_signed(&["mx.test".into()], None);
@@ -43,7 +43,7 @@ pub async fn world_on(runtime: Handle, auth: AuthUse, more: &str) -> World {
     world
 }
 
-/// A client under TLS that has said EHLO.
+/// Connects a client and completes STARTTLS and EHLO.
 pub async fn client(world: &World) -> Secured {
     let mut plain = world.client().await;
     assert_eq!(
@@ -55,7 +55,7 @@ pub async fn client(world: &World) -> Secured {
     client
 }
 
-/// The reply to the last step of a login.
+/// Runs an AUTH exchange and returns the final reply.
 pub async fn log_in(
     client: &mut Secured,
     with: Mechanism,
@@ -119,7 +119,7 @@ async fn login_failure_reason_is_only_logged() {
         let reply = log_in(&mut client, with, username, password).await;
         let failed = "535 5.7.8 authentication failed: wrong user name or password";
         assert_eq!(reply, failed, "{with} {username}");
-        // Whoever knows the password waits for nobody.
+        // The correct password still works at once.
         let right = log_in(&mut client, Mechanism::Plain, "ann", "right").await;
         assert!(right.starts_with("235 "), "{right}");
     }
@@ -248,7 +248,7 @@ async fn account_over_hourly_limit_is_deferred() {
     let mut client = client(&world).await;
     log_in(&mut client, Mechanism::Plain, "ann", "right").await;
     let content = b"From: ann@client.example\r\n\r\nx\r\n";
-    // What the queue does not take is not counted.
+    // A message that the queue rejects does not count against the limit.
     for (sender, code) in [("full", "452 "), ("ann", "250 "), ("ann", "250 ")] {
         let sender = format!("{sender}@client.example");
         let reply = client.mail(&sender, &["b@else.example"], content).await;

@@ -1,4 +1,4 @@
-//! An edge between real clients and a queue that is real as far as the edge can see.
+//! Integration tests that run an edge between real clients and a fake queue.
 
 mod accept;
 mod block_lists;

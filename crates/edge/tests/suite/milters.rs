@@ -1,4 +1,4 @@
-//! Mail passes milters: what they see, what they decide, and what happens while they are away.
+//! Tests for milters: their input, their verdicts, and behaviour during an outage.
 
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ async fn milter_sees_only_matching_unrejected_mail() {
             .await;
         assert_eq!([inbound, milter.transcripts().len()], expected, "{mail}");
         submitted.assert_header_size();
-        // A milter that signs must see the header as it leaves.
+        // A signing milter must see the final, repaired header.
         let repaired = milter.transcripts().pop().unwrap().contains("LMessage-ID|");
         assert_eq!(repaired, mail != "Inbound");
     }
@@ -108,7 +108,7 @@ async fn a_hold_is_a_deferral_while_the_queue_cannot_store_one() {
     assert_eq!(border.queued_count(), 0);
 }
 
-/// Sessions send all the time, while the milter works, goes away, and works again.
+/// Sends mail continuously while the milter works, fails and recovers.
 async fn under_load(on_failure: &str, outage: Health) {
     const SESSIONS: usize = 8;
     let milter = Milter::start().await;
@@ -189,7 +189,7 @@ async fn frozen_milter_applies_on_failure_without_losing_mail() {
     }
 }
 
-/// With the least memory that a node can have, of which 1 MiB may be held.
+/// Starts an edge with the minimum memory budget, of which 1 MiB may be used for buffering.
 async fn short_of_memory(milter: &Milter, chunk_after: Duration) -> InboundFixture {
     let adjust = |config: &mut edge::Config| {
         config.body_bytes = 0;
@@ -225,7 +225,7 @@ async fn stalled_client_loses_memory_to_waiting_clients() {
     let mut still = border.client(BANK).await;
     still.begin(FROM, TO).await;
     still.send(content.as_bytes()).await;
-    // While nobody else needs the memory it may take its time.
+    // A slow client keeps its memory while no one else needs it.
     tokio::time::sleep(Duration::from_millis(1000)).await;
     border.stored(&still.command(".").await);
 

@@ -1,4 +1,4 @@
-//! MT-PRIORITY (RFC 6710): who is offered it, and which priority the queue is told.
+//! Tests for MT-PRIORITY (RFC 6710): when it is advertised, and which priority reaches the queue.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::world::{Client, DECLARED, World, catalog};
 const QUEUED: &str = "250 2.0.0 queued as ";
 const LOWERED: &str = "250 2.3.6 0 is the priority of this message, queued as ";
 
-/// Whether the reply to EHLO has the keyword.
+/// Returns true if the EHLO reply advertises MT-PRIORITY.
 async fn is_offered(client: &mut Client) -> bool {
     client.send(b"EHLO [127.0.0.1]\r\n").await;
     let mut offered = false;
@@ -28,7 +28,8 @@ async fn is_offered(client: &mut Client) -> bool {
     }
 }
 
-/// Sends a message with `path` after `MAIL FROM:`. The reply to its end must begin with `expected`; gives its priority in the queue.
+/// Sends a message with `path` after `MAIL FROM:`, checks that the final reply starts with
+/// `expected`, and returns the queued priority.
 async fn queued<S: AsyncRead + AsyncWrite + Unpin>(
     world: &World,
     client: &mut Client<S>,

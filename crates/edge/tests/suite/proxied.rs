@@ -1,4 +1,4 @@
-//! Clients behind a proxy, with the PROXY protocol and without it, and what is no client.
+//! Tests for clients behind a proxy, with and without the PROXY protocol.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use crate::world::{Client, World};
 
 const LONG: Duration = Duration::from_secs(120);
 const CONTENT: &[u8] = b"a: b\r\n\r\n";
-/// What is permitted to send: see `DECLARED`.
+/// A sender that `DECLARED` permits.
 const FROM: &str = "a@client.example";
 
-/// The tests' own address is that of a proxy. Others of its network, which may send, are clients'.
+/// Trusts the test's own address as a proxy. Other loopback addresses remain permitted clients.
 fn trust_local_proxy(config: &mut Config) {
     config.proxies = Some("127.0.0.1/32".parse().unwrap());
 }
@@ -26,7 +26,7 @@ async fn connect_with_header(header: &[u8], world: &World) -> Client {
     client
 }
 
-/// What the first RCPT to a domain of others gets after these octets.
+/// Sends `header`, then returns the reply to a RCPT for an external domain.
 async fn recipient(header: &[u8], world: &World) -> String {
     let mut client = connect_with_header(header, world).await;
     let greeting = client.reply().await;
@@ -40,7 +40,7 @@ fn v1(client: &str) -> Vec<u8> {
     format!("PROXY TCP4 {client} 192.0.2.25 40000 25\r\n").into_bytes()
 }
 
-/// Version 2; no address: LOCAL.
+/// Builds a version 2 header, with the LOCAL command if there is no address.
 fn v2(client: Option<[u8; 4]>) -> Vec<u8> {
     let signature = b"\r\n\r\n\0\r\nQUIT\n";
     match client {
@@ -65,7 +65,7 @@ async fn relay_permission_uses_client_address_not_proxy_address() {
         (v2(Some([127, 9, 9, 9])), "250 "),
         (v1("198.51.100.7"), "550 5.7.1"),
         (v2(Some([198, 51, 100, 7])), "550 5.7.1"),
-        // Of another proxy in front of this one.
+        // The header names another proxy.
         (v1("127.0.0.1"), "550 5.7.1"),
         (b"PROXY UNKNOWN\r\n".to_vec(), "550 5.7.1"),
         (v2(None), "550 5.7.1"),
@@ -73,7 +73,7 @@ async fn relay_permission_uses_client_address_not_proxy_address() {
         let reply = recipient(&header, &world).await;
         assert!(reply.starts_with(code), "{header:?}: {reply}");
     }
-    // Where the message came from is the client, not the proxy.
+    // The recorded origin is the client, not the proxy.
     let mut client = connect_with_header(&v1("127.9.9.9"), &world).await;
     client.reply().await;
     client.command("EHLO client.example").await;
@@ -104,7 +104,7 @@ async fn address_source_controls_network_permissions() {
             names_field,
             "{source:?}: {response}"
         );
-        // Mail to a domain that takes it from anybody passes, and others are refused as ever.
+        // Inbound mail is still accepted, and unauthorized relaying is still rejected.
         let mut client = world.client().await;
         let inbound = ["b@inbound.example"];
         let response = client.mail("", &inbound, CONTENT).await;
@@ -214,7 +214,7 @@ async fn per_source_limit_applies_to_clients_not_proxies() {
     let mut second = connect_with_header(&v1("198.51.100.2"), &world).await;
     assert!(second.reply().await.starts_with("421 4.7.0"));
 
-    // What may be a balancer's address is nobody's.
+    // An address that may be a load balancer's has no per-source limit.
     let hidden = |config: &mut Config| {
         one(config);
         config.client_address = Some(AddressSource::Stated(ClientAddress::Unknown));

@@ -1,4 +1,4 @@
-//! Recipients that do not exist are refused at RCPT, so nobody gets a report for them.
+//! Tests that nonexistent recipients are rejected at RCPT, so they cause no bounces.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -39,7 +39,7 @@ async fn unlisted_recipient_is_rejected_at_rcpt() {
         ),
         ("Ann@shop.example", "250 2.1.5 recipient ok"),
         ("postmaster@shop.example", "250 2.1.5 recipient ok"),
-        // Ours goes to an address that was declared for it.
+        // The relay's postmaster maps to the configured address.
         ("Postmaster", "250 2.1.5 recipient ok"),
         (
             "ops@shop.example",
@@ -57,8 +57,8 @@ async fn unlisted_recipient_is_rejected_at_rcpt() {
     assert_eq!(items.count(), 3);
 }
 
-/// A mail server that knows `ann`, and says what it was asked. `busy` gets 450, `list` takes no mail without a sender, and `slow` never
-/// gets an answer.
+/// Starts a mail server that knows `ann` and records the commands it receives. `busy` gets 450,
+/// `list` rejects the null sender, and `slow` never gets a reply.
 async fn mail_server() -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -96,7 +96,7 @@ async fn converse(socket: TcpStream, commands: Arc<Mutex<Vec<String>>>) {
     }
 }
 
-/// A world whose domain asks this server.
+/// Starts an edge whose domain verifies recipients with the server at `target`.
 async fn call_forward_world(target: SocketAddr, ask: Duration) -> World {
     call_forward_world_with_protocol("SMTP", target, ask).await
 }
@@ -179,7 +179,8 @@ async fn call_forward_results_are_applied_and_cached() {
             .each_ref()
     );
     assert!(!commands.contains(&"DATA".to_owned()), "{commands:?}");
-    // The next question may come before the connection is ready for it.
+    // A check may start before the pooled connection is ready, so more than one connection is
+    // allowed.
     let connections = commands.iter().filter(|line| *line == "connected").count();
     assert!(connections < names.len(), "{commands:?}");
 }
@@ -193,7 +194,7 @@ async fn unreachable_or_slow_target_accepts_recipients() {
     let (target, commands) = mail_server().await;
     let world = call_forward_world(target, Duration::from_millis(300)).await;
     assert_eq!(rcpt(&world, "slow").await, TAKEN);
-    // Others do not wait for it too.
+    // Later checks skip the unresponsive server.
     assert_eq!(rcpt(&world, "eve").await, TAKEN);
     let commands = commands.lock().unwrap().clone();
     assert!(

@@ -1,4 +1,5 @@
-//! The public test suite for SPF (RFC 7208) through a running edge, read back from `Authentication-Results`.
+//! The public test suite for SPF (RFC 7208) through a running edge, read back from
+//! `Authentication-Results`.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -19,7 +20,8 @@ for field in sys.stdin.read().split('\\0'):
     print(next(one.result for one in parsed.results if one.method == 'spf'))
 ";
 
-/// Two cases have no host name in HELO, which only a port with logins lets pass. The client does not log in, so its mail is verified.
+/// Connects to a submission port, the only kind that accepts the two cases with no hostname in
+/// HELO. The client does not log in, so its mail is verified.
 async fn at_a_submission_port(border: &InboundFixture, case: &Case) -> Client {
     let port = border.world.address.port();
     let pool = format!(
@@ -33,7 +35,7 @@ async fn at_a_submission_port(border: &InboundFixture, case: &Case) -> Client {
     client
 }
 
-/// Our field; `None`: the case's sender is no address that MAIL can have.
+/// Returns our `Authentication-Results` field, or `None` if MAIL rejects the case's sender.
 async fn field(border: &InboundFixture, case: &Case) -> Option<String> {
     let mut client = border.connect(&case.client.to_string()).await;
     let hello = format!("EHLO {}", case.helo);
@@ -53,7 +55,7 @@ async fn field(border: &InboundFixture, case: &Case) -> Option<String> {
     Some(stored.text.split_once("\r\nReceived: ").unwrap().0.into())
 }
 
-/// `None`: no Python here has the package.
+/// Parses the fields with Python's `authres`. Returns `None` if it is not installed.
 fn read_by_authres(fields: &[String]) -> Option<Vec<String>> {
     let has_it = |python: &&str| {
         let tried = Command::new(python).args(["-c", "import authres"]).output();
@@ -120,7 +122,7 @@ async fn check_suite(suite: &str, valid: usize, invalid: usize) {
     );
     match read_by_authres(&fields) {
         Some(read) => assert_eq!(read, results),
-        // Not by `eprintln!`, which the test runner would hide.
+        // Write directly, because the test runner captures `eprintln!`.
         None => std::io::stderr()
             .write_all(
                 b"skipped: reading the fields with Python's authres; install python3-authres\n",

@@ -1,4 +1,4 @@
-//! Mail of clients that may relay, as programs and devices write it.
+//! Tests for nonconforming submissions from applications and devices.
 
 use crate::world::{Client, World};
 
@@ -46,7 +46,7 @@ async fn nonconforming_device_mail_is_accepted_and_repaired() {
     assert_eq!(facts.origin.unwrap().message_id, id);
 }
 
-/// Its client would wait for an answer for minutes.
+/// Otherwise the client would wait minutes for a reply.
 #[tokio::test]
 async fn bare_lf_terminator_is_rejected_immediately() {
     let world = World::new().await;

@@ -1,4 +1,4 @@
-//! What a stranger or one tenant's client cannot do to another tenant.
+//! Tests for tenant isolation at the edge.
 
 use std::time::Duration;
 
@@ -71,7 +71,7 @@ async fn another_tenants_client_is_verified_unless_the_author_is_its_own() {
         .await;
     assert!(within.text.starts_with("Received: "), "{}", within.text);
 
-    // The same domain is this client's own now, although its address fails SPF.
+    // The client may now send for this domain, although its address fails SPF.
     let bank = "domain: bank.example, outbound: {networks: [127.0.0.0/8]}";
     declare(&border, &[("default", bank)]);
     let own = border.send_accepted(SUBMITTER, &to, CONTENT).await;
@@ -103,7 +103,8 @@ async fn from_header_selects_tenant_for_null_sender() {
     };
     for (author, to, owner) in [
         ("x@a.example", "x@else.example", "a/default of a.example"),
-        // That tenant does not permit the client, so the first one that does answers for it.
+        // That tenant does not permit the client, so the mail belongs to the first tenant that
+        // does.
         ("x@c.example", "x@else.example", "a/default of a.example"),
         // The first tenant's limit is used up by now.
         ("x@b.example", "x@else.example", "b/bulk of b.example"),
@@ -128,7 +129,7 @@ async fn from_header_selects_tenant_for_null_sender() {
 
 #[tokio::test]
 async fn unfinished_submitted_headers_count_against_the_nodes_memory() {
-    // The smallest memory, of which 1 MiB may be held: four of these headers, and one beyond it.
+    // With minimum memory, 1 MiB may be buffered: four of these headers, plus one on overdraft.
     let adjust = |config: &mut edge::Config| {
         config.body_bytes = 0;
         config.chunk_after = Duration::from_millis(200);

@@ -17,10 +17,10 @@ use tokio_rustls::client::TlsStream;
 
 use crate::world::{Client, World};
 
-/// A change of files is in use after this at most.
+/// Maximum time until changed certificate files take effect.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Takes any certificate: what is tested is which one came.
+/// Accepts any certificate, so that tests can check which one was served.
 #[derive(Debug)]
 struct AcceptAnyCertificate;
 
@@ -64,7 +64,7 @@ impl ServerCertVerifier for AcceptAnyCertificate {
 
 pub type Secured = Client<TlsStream<TcpStream>>;
 
-/// The handshake of a client that asks for `name`.
+/// Performs a client handshake with `name` as SNI.
 pub async fn secure(socket: TcpStream, name: &str) -> Secured {
     let config =
         rustls::ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
@@ -87,7 +87,8 @@ fn certificate(client: &Secured) -> CertificateDer<'static> {
         .into_owned()
 }
 
-/// Writes a certificate for `name`, first beside and then in place of the former; gives it.
+/// Atomically replaces each of the certificate and key files for `name`, and returns the
+/// certificate.
 pub fn write(dir: &Path, name: &str) -> CertificateDer<'static> {
     let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
     std::fs::create_dir_all(dir).unwrap();
@@ -155,7 +156,7 @@ async fn starttls_is_recorded_in_trace_and_origin() {
     );
 }
 
-/// CVE-2011-0411 with real sockets: what came in one packet with STARTTLS is not obeyed after the handshake.
+/// CVE-2011-0411: plaintext commands pipelined after STARTTLS must not run after the handshake.
 #[tokio::test]
 async fn commands_behind_starttls_in_clear_do_not_survive_the_handshake() {
     let dir = tempfile::tempdir().unwrap();

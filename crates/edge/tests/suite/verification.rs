@@ -1,4 +1,4 @@
-//! Mail of others is verified, marked, and refused where all its recipients want that.
+//! Tests that inbound mail is verified and marked, and rejected if all recipients enforce DMARC.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ const REPORT: &str = "a@inbound.example";
 const ENFORCE: &str = "a@enforce.example";
 const OFF: &str = "a@off.example";
 
-/// Whether each recipient's sender hears of nothing.
+/// Returns, for each recipient, whether all DSNs are suppressed.
 fn dsn_suppressed(stored: &StoredMessage) -> Vec<bool> {
     let recipients = stored.facts.items.iter().flat_map(|item| &item.recipients);
     let wishes = recipients.map(|to| to.dsn.clone().unwrap_or_default());
@@ -21,7 +21,7 @@ fn dsn_suppressed(stored: &StoredMessage) -> Vec<bool> {
         .collect()
 }
 
-/// Waits for what the edge does in the background.
+/// Polls until the condition holds.
 async fn eventually(what: &str, holds: impl Fn() -> bool) {
     let began = Instant::now();
     while !holds() {
@@ -196,7 +196,7 @@ async fn spf_or_dmarc_failure_overrides_only_notify() {
     }
 }
 
-/// A list learns from reports which of its members are gone.
+/// Mailing lists need bounces to detect dead members.
 #[tokio::test]
 async fn spf_pass_keeps_bounces_despite_dmarc_failure() {
     let border = InboundFixture::new("").await;

@@ -1,10 +1,11 @@
-//! The figures of one row of a report. They are integers, so sums are the same in any order.
+//! The counters of one report row. They are integers, so sums do not depend on order.
 
 use crate::event::{Detail, Event, Kind, Reason};
 
-// Counter numbers are stored and sent. Those below `CORRECTED` are the numbers of kinds.
+// Counter numbers are part of the storage and wire formats. Those below `CORRECTED` equal the event
+// kinds' numbers.
 const CORRECTED: u16 = 13;
-/// Bounces are counted at this number plus that of their reason.
+/// Base of the bounce counters. A bounce's reason number is added to it.
 const BOUNCED: u16 = 13;
 /// From here on each latency bucket has two counters: delivered, then relayed.
 const LATENCY: u16 = 32;
@@ -13,7 +14,8 @@ const PLAIN: usize = BOUNCED as usize + Reason::Other as usize + 1;
 /// Latency buckets: four for each power of two, up to 99 days.
 const BUCKETS: u16 = 128;
 
-/// What an event adds one to: its kind, together with its reason or its latency bucket.
+/// Identifies the counter that an event increments: its kind, combined with its reason or latency
+/// bucket.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Counter(pub u16);
 
@@ -48,7 +50,7 @@ fn middle_ms(bucket: u16) -> u64 {
 /// A histogram of the time from acceptance until a next hop took the message.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct LatencyHistogram {
-    /// A bit for each bucket in use. Most domains get little mail, so most buckets are empty.
+    /// Bitmap of the non-empty buckets. Most domains get little mail, so most buckets are empty.
     used: u128,
     /// The counts of those buckets, in order.
     counts: Vec<u64>,
@@ -60,7 +62,8 @@ impl LatencyHistogram {
         self.add(bucket(ms), 1);
     }
 
-    /// The latency that `percent` (0 to 100) of deliveries did not exceed, within 12.5 %. `None` without deliveries.
+    /// The latency that `percent` (0 to 100) of deliveries did not exceed, within 12.5 %. `None`
+    /// without deliveries.
     pub fn percentile_ms(&self, percent: f64) -> Option<u64> {
         let all: f64 = self.counts.iter().map(|count| *count as f64).sum();
         let rank = (all * percent / 100.0).min(all);
@@ -96,13 +99,13 @@ impl LatencyHistogram {
 /// How many events of each kind there were.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Counts {
-    /// Of delivered and relayed recipients.
+    /// Latencies of delivered and relayed recipients.
     pub latency: LatencyHistogram,
     pub(super) plain: [u64; PLAIN],
 }
 
 impl Counts {
-    /// Events of this kind. Gaps are not counted.
+    /// Returns the number of events of this kind. Gaps are not counted.
     pub fn by_kind(&self, kind: Kind) -> u64 {
         if kind == Kind::Gap {
             0
@@ -121,7 +124,7 @@ impl Counts {
         self.plain[usize::from(CORRECTED)]
     }
 
-    /// Events of all kinds.
+    /// Returns the total number of events.
     pub fn events(&self) -> u64 {
         let kinds = &self.plain[..usize::from(CORRECTED)];
         kinds.iter().copied().fold(0, u64::saturating_add)
@@ -154,7 +157,7 @@ impl Counts {
         }
     }
 
-    /// Adds all figures of `other`.
+    /// Adds all counts from `other`.
     pub fn merge(&mut self, other: &Self) {
         for (sum, count) in self.plain.iter_mut().zip(other.plain) {
             *sum = sum.saturating_add(count);

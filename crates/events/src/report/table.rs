@@ -6,27 +6,27 @@ use super::counts::Counts;
 use crate::event::{Detail, Event, EventId, Gap, Kind};
 use crate::varint::{Reader, put, put_bytes};
 
-/// The first number of an encoded table.
+/// Format version, written as the first number of an encoded table.
 const FORMAT: u64 = 1;
 
 /// The result of a report.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Table {
-    /// A key, with one value for each dimension, and its figures. Ordered by accepted recipients, then by events (most
-    /// first), then by key.
+    /// A key, with one value for each dimension, and its figures. Ordered by accepted recipients,
+    /// then by events (most first), then by key.
     pub rows: Vec<(Vec<String>, Counts)>,
-    /// The sum of all rows, including those that `top` cut off.
+    /// The sum of all rows, including rows dropped by the `top` limit.
     pub total: Counts,
-    /// Start of the span that is fully covered. It is later than was asked for if retention removed events.
+    /// Start of the fully covered time range. Later than requested if retention removed events.
     pub since_ms: u64,
-    /// End of that span.
+    /// End of the covered time range.
     pub until_ms: u64,
     /// The `Gap` events within the span.
     pub gaps: Vec<Event>,
 }
 
 impl Table {
-    /// Adds the table of other shards, or of another part.
+    /// Merges in the table for other shards or another part of the data.
     pub fn merge(&mut self, other: Self) {
         self.total.merge(&other.total);
         self.since_ms = self.since_ms.max(other.since_ms);
@@ -74,7 +74,7 @@ impl Table {
             .collect();
     }
 
-    /// Encodes it for another node.
+    /// Encodes the table for sending to another node.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         for number in [FORMAT, self.since_ms, self.until_ms] {
@@ -109,7 +109,7 @@ impl Table {
         out
     }
 
-    /// Decodes what [`Table::to_bytes`] wrote.
+    /// Decodes the output of [`Table::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, String> {
         read_table(&mut Reader(bytes)).ok_or_else(|| {
             "the report is damaged or has an unknown format; use the same version of postroad as the queue nodes".into()

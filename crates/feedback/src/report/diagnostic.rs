@@ -8,19 +8,20 @@ use super::{exempt_from_suppression, one_line};
 /// Local parts of addresses that a bounce names as its author or as a contact.
 const ROLE_NAMES: &[&str] = &["abuse", "mailer-daemon", "postmaster", "support"];
 
-/// What the text around a diagnostic says about the refusal.
+/// Hints about a rejection, taken from the text around its diagnostic.
 #[derive(Clone, Copy, Default)]
 pub(super) struct DiagnosticContext {
-    /// It may be about the sender or an address behind an alias, or the text contradicts it.
+    /// The diagnostic may concern the sender or an alias target, or the text contradicts it.
     pub(super) is_doubtful: bool,
-    /// It answered the content. Some filters say "user unknown" there to hide that they filter.
+    /// The rejection came after the message data. Some filters reply "user unknown" there to hide
+    /// the filtering.
     pub(super) is_after_content: bool,
 }
 
-/// The event's detail for `recipient` (lower case), without a reporter.
+/// Returns the event detail for `recipient` (lower case), without a reporter.
 ///
-/// The remote server's reply decides. The `stated` status is the reporter's own summary: Sendmail
-/// states 5.1.1 for any 550, and Exim states 5.0.0 for everything.
+/// The remote server's reply takes precedence. The `stated` status is only the reporting server's
+/// summary: Sendmail uses 5.1.1 for any 550, and Exim uses 5.0.0 for everything.
 pub(super) fn describe(
     text: &str,
     stated: Option<EnhancedCode>,
@@ -44,7 +45,7 @@ pub(super) fn describe(
         .map(|status| status.to_string())
         .unwrap_or_default();
     let reason = match smtp::client::reason(code, &enhanced, reply) {
-        // The address beside these words is the remote server's, not ours.
+        // The IP address in "connection refused" is the remote server's, not ours.
         Reason::Reputation if code == 0 && reply.to_lowercase().contains("connection refused") => {
             Reason::Connection
         }
@@ -63,7 +64,7 @@ pub(super) fn describe(
         ..Feedback::default()
     };
     let is_temporary = code / 100 == 4 || statuses().any(|status| status.class == 4);
-    // The subject 2 is about a mailbox that exists.
+    // Status subject 2 (X.2.X) implies that the mailbox exists.
     let may_be_filter =
         context.is_after_content && code == 550 || stated.is_some_and(|status| status.subject == 2);
     if context.is_doubtful
@@ -85,7 +86,8 @@ pub(super) fn find_reply(text: &str) -> Option<(u16, &str)> {
         };
         let starts_word = at == 0 || b" \t([<>'\":;".contains(&bytes[at - 1]);
         let ends_word = after.first().is_none_or(|b| b" -:;,".contains(b));
-        // As in a phone number. An enhanced status code or an IP address has a dot sooner.
+        // Skip digit groups such as phone numbers. An enhanced status code or IP address has a dot
+        // earlier.
         let rest = after.get(1..).unwrap_or_default();
         let digits = rest
             .iter()

@@ -1,6 +1,6 @@
-//! Reads bounces and complaints. Everything in them is a stranger's claim.
+//! Parses bounces and complaints. All of their content is untrusted.
 //!
-//! A bounce has status fields (`status`), or only text for people (`notice`), or both.
+//! A bounce has status fields (`status`), human-readable text (`notice`), or both.
 
 mod diagnostic;
 mod notice;
@@ -20,11 +20,13 @@ use notice::Notice;
 use parts::{Fields, Part};
 use status::Outcome;
 
-/// Octets that are read of a report. Its fields come before the returned message, which may be large.
+/// Maximum bytes parsed per report. The report's fields precede the returned message, which may be
+/// large.
 pub const REPORT_BYTES_MAX: usize = 256 * 1024;
-/// Recipients, or quoted addresses, that are read of a report. An item has at most 100 recipients, and aliases add some.
+/// Maximum recipients or quoted addresses read per report. A queue item has at most 100 recipients,
+/// and aliases add some.
 const ADDRESSES_MAX: usize = 500;
-/// Octets of a report's text in an event: as many as of a next hop's reply.
+/// Maximum bytes of report text stored in an event. Same as the limit for a next hop's reply.
 const TEXT_BYTES_MAX: usize = 512;
 
 const STATUS_TYPES: &[&str] = &["message/delivery-status", "message/global-delivery-status"];
@@ -35,13 +37,13 @@ const RETURNED_TYPES: &[&str] = &[
     "message/global",
     "message/global-headers",
 ];
-/// Feedback types by which a recipient objects; `not-spam` and `auth-failure` are not among them.
+/// Feedback types that count as complaints. Excludes `not-spam` and `auth-failure`.
 const COMPLAINT_TYPES: &[&str] = &["abuse", "fraud", "virus", "opt-out", "other"];
-/// Outlook.com adds this field to the message that it attaches to a complaint. Its older format has
-/// no other sign of being one.
+/// Header field that Outlook.com adds to the message attached to a complaint. Nothing else
+/// identifies its older complaint format.
 const OUTLOOK_RECIPIENT: &str = "X-HmXmrOriginalRecipient";
 
-/// What came back.
+/// A parsed message received at a feedback address.
 #[derive(PartialEq, Debug)]
 pub(crate) enum Report {
     /// At least one recipient failed.
@@ -54,15 +56,16 @@ pub(crate) enum Report {
 /// A report that delivery failed.
 #[derive(PartialEq, Debug, Default)]
 pub(crate) struct Bounce {
-    /// The failures in its status fields.
+    /// The failures listed in the status fields.
     pub(crate) failures: Vec<Failure>,
-    /// Its text, unless that may also name recipients who did not fail.
+    /// The human-readable text. `None` if it may also name recipients that did not fail.
     notice: Option<Notice>,
 }
 
 impl Bounce {
-    /// The failures that the text reports, by lower-case address. Only `recipients` are looked
-    /// for. `sole` is the message's only recipient, who is meant if the bounce names nobody.
+    /// Returns the failures of `recipients` that the free text reports, by lower-case address.
+    /// `sole` is the message's only recipient, assumed to have failed if the bounce names no
+    /// address.
     pub(crate) fn failures_in_text(
         &self,
         recipients: &BTreeSet<&str>,
@@ -110,8 +113,8 @@ pub(crate) struct Failure {
 /// A recipient reported a message as unwanted.
 #[derive(PartialEq, Debug)]
 pub(crate) struct Complaint {
-    /// Who complained, in lower case. Providers often redact them or leave them out, so they need
-    /// not be valid addresses.
+    /// The complaining recipients, in lower case. Providers often redact or omit them, so they may
+    /// be invalid addresses.
     pub(crate) recipients: Vec<String>,
     /// Addresses that may be the message's return path, the likeliest first.
     pub(crate) return_paths: Vec<Mailbox>,
@@ -178,7 +181,7 @@ fn complaint(fields: &Fields, returned: &Fields) -> Report {
     if !COMPLAINT_TYPES.contains(&feedback_type.as_str()) {
         return Report::Other;
     }
-    // To is no evidence: every recipient's copy has the same.
+    // Ignore the To field: it is the same in every recipient's copy.
     let recipients = fields
         .get_all("Original-Rcpt-To")
         .chain(fields.get_all("Removal-Recipient"))
@@ -224,8 +227,8 @@ fn addresses_in<'a>(texts: impl Iterator<Item = &'a str>) -> Vec<Mailbox> {
         .collect()
 }
 
-/// Reads `rfc822; bob@else.example`, also without the type, in angle brackets or with a comment.
-/// A value with two different addresses names neither.
+/// Parses `rfc822; bob@else.example`, also without the type, in angle brackets or with a comment.
+/// Returns `None` if the value has two different addresses.
 fn address(value: &str) -> Option<Mailbox> {
     let text = unescape(strip_type_prefix(value));
     let whole = Mailbox::parse(events::trim_angle_brackets(&text), true).ok();
@@ -250,7 +253,7 @@ fn unescape(text: &str) -> String {
     plain
 }
 
-/// A value without its type, such as `dns;` or `smtp;`.
+/// Strips a type prefix such as `dns;` or `smtp;`.
 fn strip_type_prefix(value: &str) -> &str {
     match value.split_once(';') {
         Some((name, rest)) if !name.trim().contains([' ', '"', '@']) => rest.trim(),
@@ -264,7 +267,7 @@ fn keyword(value: &str) -> String {
     words.next().unwrap_or_default().to_ascii_lowercase()
 }
 
-/// Unfolded, without control characters, and cut.
+/// Unfolds `value`, removes control characters and truncates it.
 fn one_line(value: &str) -> Arc<str> {
     let words = value.split(|c: char| c.is_whitespace() || c.is_control());
     let line = words

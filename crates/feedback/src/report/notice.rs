@@ -1,7 +1,8 @@
-//! The text that a bounce has for people.
+//! Parses the human-readable text of a bounce.
 //!
-//! There is no parser for each mail server. The signed return path names the message, so its
-//! recipients are known: the text is searched for them, and for the reply beside each.
+//! There are no server-specific parsers. The signed return path identifies the message and
+//! therefore its recipients, so the text is searched for each recipient and the SMTP reply next to
+//! it.
 
 mod wording;
 
@@ -15,7 +16,7 @@ use super::diagnostic::{self, DiagnosticContext, addresses, find_reply, find_sta
 use super::parts::{Fields, Part};
 use super::{ADDRESSES_MAX, TEXT_BYTES_MAX, one_line};
 
-/// Replies of one recipient that are compared. The first few of a transcript give the cause.
+/// Maximum replies examined per recipient. The first few in a transcript give the cause.
 const REPLIES_MAX: usize = 4;
 
 /// A report's own text, without the message that it quotes.
@@ -89,7 +90,8 @@ impl Notice {
         self.reporter.clone()
     }
 
-    /// Whether this is a bounce, and no automatic reply or notification of delay or success.
+    /// Returns whether this is a bounce rather than an automatic reply or a delay or success
+    /// notification.
     pub(super) fn reports_failure(&self) -> bool {
         if !self.failed.is_empty() {
             return true;
@@ -102,7 +104,7 @@ impl Notice {
         let in_words = wording::is_failure(&text);
         if wording::is_server(&self.author) {
             let has_reply = self.text.lines().any(|line| find_reply(line).is_some());
-            // The returned message is the only sign in a language that we do not know.
+            // In an unknown language, the returned message is the only sign of a bounce.
             let is_success = wording::is_success(&self.subject) || wording::is_success(&text);
             return in_subject || in_words || has_reply || self.returns_message && !is_success;
         }
@@ -122,7 +124,7 @@ impl Notice {
         !wording::is_server(&self.author) && addresses(&self.author).any(|one| one == recipient)
     }
 
-    /// Whether an address that is none of `recipients` is listed like a failed one.
+    /// Returns whether an address outside `recipients` appears to be listed as failed.
     pub(super) fn lists_others(&self, recipients: &BTreeSet<&str>) -> bool {
         let listed = self.text.lines().flat_map(|line| {
             let first_word = line
@@ -165,8 +167,9 @@ impl Notice {
         self.describe(&self.whole_section(), recipient)
     }
 
-    /// What the text says about each of `recipients` that it names. A line belongs to the recipients
-    /// that were named last. If only one is named, the whole text is about that one.
+    /// Splits the text into a section for each of `recipients` that it names. A line belongs to the
+    /// most recently named recipient. If only one is named, the whole text applies to that
+    /// recipient.
     pub(super) fn sections<'a>(
         &self,
         recipients: &BTreeSet<&'a str>,
@@ -194,7 +197,8 @@ impl Notice {
         let is_alone = lines_of.len() == 1;
         lines_of.retain(|address, _| !succeeded.contains(address));
         let shared_section = Section::new(&shared, &shared);
-        // Each reply may then stand before its recipient, and so in the previous one's lines.
+        // If so, each reply may precede its recipient and end up in the previous recipient's
+        // section.
         let has_stray_reply = replies(&shared).next().is_some();
         let section = |lines: &[&str]| {
             if is_alone {
@@ -283,7 +287,7 @@ fn has_other_cause(lines: &[&str]) -> bool {
     })
 }
 
-/// Joins as many lines as an event has room for.
+/// Joins lines up to the text limit of an event.
 fn join<'a>(lines: impl Iterator<Item = &'a str>) -> String {
     let mut text = String::new();
     for line in lines.map(str::trim) {

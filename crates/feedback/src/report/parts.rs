@@ -1,15 +1,14 @@
-//! The MIME parts of a report.
-//!
-//! `mail-parser` reads the fields and decodes. Multiparts are split here, because its own walk descends into attached messages without a
-//! limit of depth, and anybody may send a report.
+//! Splits a report into its MIME parts. \n`mail-parser` parses header fields and decodes bodies.
+//! Multiparts are split here because `mail-parser` recurses into attached messages without a depth
+//! limit, and reports are untrusted.
 
 use mail_parser::decoders::base64::base64_decode;
 use mail_parser::decoders::quoted_printable::quoted_printable_decode;
 use mail_parser::{HeaderName, MessageParser, MimeHeaders};
 
-/// Levels of multiparts: a report has one, and gateways wrap it in another.
+/// Maximum multipart nesting. A report has one level, and gateways add another.
 const DEPTH_MAX: usize = 3;
-/// Parts of one multipart that are read: a report has three.
+/// Maximum parts read per multipart. A report has three.
 const PARTS_MAX: usize = 8;
 
 /// A block of header fields.
@@ -56,13 +55,13 @@ impl Fields {
         named.map(|field| field.1.as_str())
     }
 
-    /// The first of them; empty if there is none.
+    /// Returns the value of the first field with this name, or an empty string.
     pub(super) fn get(&self, name: &'static str) -> &str {
         self.get_all(name).next().unwrap_or_default()
     }
 }
 
-/// A part that is no multipart.
+/// A leaf (non-multipart) MIME part.
 pub(super) struct Part {
     /// In lower case.
     pub(super) media_type: String,
@@ -70,7 +69,8 @@ pub(super) struct Part {
     pub(super) text: String,
 }
 
-/// The header and the parts of a message, whose end may be missing. An attached message is one part.
+/// Returns the header and leaf parts of a possibly truncated message. An attached message is one
+/// part.
 pub(super) fn split(message: &[u8]) -> (Fields, Vec<Part>) {
     let (text, mut found) = (to_text(message), Vec::new());
     collect(&text, 0, &mut found);

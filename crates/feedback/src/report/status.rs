@@ -68,15 +68,16 @@ pub(super) fn parse(text: &str) -> Status {
     status
 }
 
-/// Parses the fields in a text for people. Such a text can have a line like `Status: 5` by chance,
-/// so only fields beside a recipient count.
+/// Parses status fields embedded in human-readable text. Such text may contain a line like `Status:
+/// 5` by accident, so only fields next to a recipient count.
 pub(super) fn parse_in_text(text: &str) -> Status {
     let mut status = parse(text);
     status.recipients.retain(RecipientFields::has_address);
     status
 }
 
-/// Some servers do not indent the further lines of a reply, which begin with its code.
+/// Returns whether `line` starts a new field. Some servers do not indent a reply's continuation
+/// lines, which begin with the reply code.
 fn starts_field(line: &str) -> bool {
     let is_name = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
     line.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -86,7 +87,7 @@ fn starts_field(line: &str) -> bool {
 }
 
 impl Status {
-    /// The failed recipients. The text supplies what their fields lack.
+    /// Returns the failed recipients. Missing diagnostics are taken from `notice`.
     pub(super) fn failures(&self, notice: &Notice) -> Vec<Failure> {
         let failed = || {
             self.recipients

@@ -1,8 +1,9 @@
 //! The compressed encoding of about a thousand events.
 //!
-//! Each row is predicted from earlier ones: its envelope from the last event of the same message, its detail from the last
-//! event of the same kind. A mask names the fields that differ. Numbers are stored as differences and texts once for each
-//! field. Similar values share a stream, and LZ4 compresses each stream.
+//! Each row is predicted from earlier ones: its envelope from the last event of the same message,
+//! its detail from the last event of the same kind. A mask names the fields that differ. Numbers
+//! are stored as differences and texts once for each field. Similar values share a stream, and LZ4
+//! compresses each stream.
 
 use std::collections::HashMap;
 
@@ -16,7 +17,8 @@ use super::row::{
 };
 use super::span::Span;
 
-/// Events after which a block ends with the current entry. A search decodes a whole block for each hit.
+/// Events after which a block ends with the current entry. A search decodes a whole block for each
+/// hit.
 const BLOCK_EVENTS: usize = 1024;
 /// LZ4 cannot expand its input by more than this factor; a larger length is damage.
 const EXPANSION_MAX: usize = 256;
@@ -43,7 +45,7 @@ fn bit(field: usize) -> u32 {
     1 << (KIND_BITS + field)
 }
 
-/// The earlier rows from which one row is predicted.
+/// The earlier rows used to predict a row's fields.
 struct Predictor<'r, 'a> {
     previous: Option<&'r Row<'a>>,
     same_message: Option<&'r Row<'a>>,
@@ -51,7 +53,7 @@ struct Predictor<'r, 'a> {
 }
 
 impl<'a> Predictor<'_, 'a> {
-    /// Uses only the fields of `row` that precede `field`.
+    /// Predicts a numeric field, using only the fields of `row` that precede it.
     #[inline]
     fn number(&self, field: usize, row: &Row<'_>) -> u64 {
         let of = |model: Option<&Row<'_>>| model.map(|model| model.numbers[field]);

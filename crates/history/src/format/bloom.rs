@@ -8,14 +8,15 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::row::{CLASS, DOMAIN, LOCAL_PART, MESSAGE_ID, Row, SENDER, TENANT, split_address};
 
-/// Bits for each distinct key. With `PROBES`, about one block in 700 is decoded in vain.
+/// Bits per distinct key. With `PROBES`, the false positive rate is about 1 in 700 blocks.
 const KEY_BITS: usize = 14;
 /// Bits that a key sets.
 const PROBES: u64 = 7;
-/// Octets at the start of a text that its key depends on; addresses and Message-IDs are seldom longer.
+/// Length in bytes of the string prefix that is hashed. Addresses and Message-IDs are rarely
+/// longer.
 const KEY_PREFIX_BYTES: usize = 128;
 
-/// What a key is made of. The numbers seed the stored hashes.
+/// The event field a key is derived from. The discriminants seed the persisted hashes.
 #[derive(Clone, Copy)]
 enum Field {
     Kind = 1,
@@ -63,7 +64,7 @@ impl Field {
     }
 }
 
-/// The octets and bits of a key in a filter of that length.
+/// Returns the (byte index, bit mask) pairs of a key in a filter of the given length.
 fn probes(key: u64, filter_len: usize) -> impl Iterator<Item = (usize, u8)> {
     (0..PROBES).map(move |probe| {
         let hash = key.wrapping_add(probe.wrapping_mul(key.rotate_left(32)));
@@ -96,7 +97,8 @@ pub fn build(rows: &[Row<'_>]) -> Vec<u8> {
     filter
 }
 
-/// The keys of a `Filter`: a matching event has one key of each list. They only preselect; the filter decides.
+/// The keys of a `Filter`: a matching event has one key of each list. They only preselect; the
+/// filter decides.
 #[derive(Default)]
 pub struct Keys(Vec<(Field, Vec<u64>)>);
 

@@ -1,4 +1,5 @@
-//! What one replica sends to fill another's gap: one frame with the shard, the sender's retention floor, and blocks.
+//! Format for filling another replica's history gap: one frame with the shard, the sender's
+//! retention floor and blocks.
 
 use events::varint::{Reader, put};
 

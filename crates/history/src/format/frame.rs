@@ -1,13 +1,15 @@
-//! Checksummed frames: a marker, a tag, the payload's length (32 bits), its XXH3 (64 bits), and the payload.
+//! Checksummed frames: a marker, a tag, the payload's length (32 bits), its XXH3 (64 bits), and the
+//! payload.
 
 use events::varint::Reader;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Lets a reader find the next frame after damage. It is not UTF-8, so no text of an event contains it.
+/// Lets a reader find the next frame after damage. It is not UTF-8, so no text of an event contains
+/// it.
 const MARKER: [u8; 3] = [0xff, b'H', b'1'];
 const HEADER_BYTES: usize = 16;
 
-/// What a frame holds. The numbers are stored.
+/// Frame type. The discriminants are persisted.
 #[derive(Clone, Copy)]
 pub enum Tag {
     Run = 1,

@@ -1,13 +1,15 @@
-//! Halves the random digits in Message-IDs and replies, which LZ4 cannot compress.
+//! Packs the random hex digits in Message-IDs and replies, which LZ4 cannot compress, into half the
+//! space.
 //!
-//! Four hexadecimal digits of one case become a marker in the text and two octets in a stream of their own. The text
-//! around them then repeats, which helps LZ4 too. The markers never occur in UTF-8.
+//! Four hex digits of the same case become a marker in the text and two bytes in a separate stream.
+//! The remaining text is more repetitive, which also helps LZ4. The markers never occur in UTF-8.
 
 const ALPHABETS: [(u8, &[u8; 16]); 2] = [(0xf8, b"0123456789abcdef"), (0xf9, b"0123456789ABCDEF")];
 /// Digits that one marker stands for.
 const GROUP: usize = 4;
 
-/// For each octet its value as a digit in the low four bits, and above them a bit for each alphabet that has it.
+/// Lookup table by byte: the digit value in the low four bits, and above them one bit per alphabet
+/// containing it.
 const DIGITS: [u8; 256] = {
     let mut table = [0; 256];
     let mut value = 0;

@@ -1,4 +1,5 @@
-//! Events as octets: in the journal, in segments and between replicas. No decoder trusts its input.
+//! Binary event formats for the journal, segments and replica transfer. All decoders validate their
+//! input.
 
 pub mod block;
 pub mod bloom;

@@ -1,6 +1,7 @@
 //! Exact counts by domain, tenant, class and hour.
 //!
-//! A rollup is a list of labels, followed by each domain with its cells. A cell is a label's position, a counter and a count.
+//! A rollup is a list of labels, followed by each domain with its cells. A cell is a label's
+//! position, a counter and a count.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -78,7 +79,8 @@ impl Cells<'_> {
 pub struct Builder<'a> {
     labels: HashMap<Label<'a>, u32, RandomState>,
     domains: HashMap<Cow<'a, [u8]>, u32, RandomState>,
-    /// Domain (24 bits), label (24) and counter (16) as one sort key, and the count. A segment has fewer than 2^24 events.
+    /// Domain (24 bits), label (24) and counter (16) as one sort key, and the count. A segment has
+    /// fewer than 2^24 events.
     cells: Vec<(u64, u64)>,
 }
 

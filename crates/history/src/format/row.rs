@@ -1,11 +1,12 @@
-//! An event as arrays of numbers and borrowed texts, so that codecs treat all fields alike and scans allocate nothing.
+//! An event as arrays of numbers and borrowed texts, so that codecs treat all fields alike and
+//! scans allocate nothing.
 
 use std::sync::Arc;
 
 use events::{Acceptance, Attempt, Counter, Detail, Event, EventId, Feedback, Kind, Reason};
 use mail::Ulid;
 
-// Positions in `Row::numbers`. They are stored.
+// Indexes into `Row::numbers`. They are part of the on-disk format.
 pub const INDEX: usize = 0;
 pub const NUMBER: usize = 1;
 pub const TIME: usize = 2;
@@ -16,7 +17,7 @@ const FLAGS: usize = 5;
 const REASON: usize = 6;
 pub const NUMBERS: usize = 11;
 
-// Positions in `Row::texts`. They are stored.
+// Indexes into `Row::texts`. They are part of the on-disk format.
 pub const LOCAL_PART: usize = 0;
 /// The rest of the recipient, with its `@`.
 pub const DOMAIN: usize = 1;

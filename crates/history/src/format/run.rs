@@ -1,4 +1,5 @@
-//! The uncompressed encoding of the buffer, the tails and the journal. Runs are joined by concatenation.
+//! The uncompressed encoding of the buffer, the tails and the journal. Runs are joined by
+//! concatenation.
 
 use events::Kind;
 use events::varint::{Reader, put, put_bytes};
@@ -7,7 +8,8 @@ use super::frame::{self, Tag};
 use super::row::{Row, between};
 use super::span::Span;
 
-/// Octets up to which runs are joined. A reader at the end of a shard decodes one run, and damage to the journal costs one.
+/// Size in bytes up to which runs are joined. A reader at the end of a shard decodes one run, and
+/// journal corruption loses one.
 const JOINED_BYTES_MAX: usize = 32 << 10;
 
 /// All events of consecutive entries.
@@ -27,7 +29,7 @@ impl Run {
         run
     }
 
-    /// A run of no entries, which says that the log has reached `last`.
+    /// Returns an empty run that records that the log has reached `last`.
     pub fn position(last: u64) -> Self {
         Self::new(last + 1, last, [])
     }
@@ -71,7 +73,7 @@ impl Run {
         Self::new(first, last, between(&rows, first, last).iter().copied())
     }
 
-    /// The memory that it needs.
+    /// Returns the run's memory usage in bytes.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.bytes.len()
     }
@@ -94,7 +96,7 @@ impl Run {
         })
     }
 
-    /// Appends it as a record of the journal.
+    /// Appends the run to `out` as a journal record.
     pub fn write(&self, shard: u32, out: &mut Vec<u8>) {
         frame::write(out, Tag::Run, |out| {
             put(out, shard.into());

@@ -1,4 +1,5 @@
-//! A segment file: frames with the blocks, their filters, the rollup and the directory, then the directory's offset.
+//! A segment file: frames with the blocks, their filters, the rollup and the directory, then the
+//! directory's offset.
 
 use std::fs::{self, File};
 use std::io;
@@ -38,7 +39,7 @@ impl Segment {
         }
     }
 
-    /// Has the file deleted as soon as no query uses it.
+    /// Marks the file for deletion once no query uses it.
     pub fn retire(&self) {
         self.retired.store(true, Ordering::Relaxed);
     }
@@ -58,7 +59,8 @@ pub fn damaged() -> io::Error {
     io::ErrorKind::InvalidData.into()
 }
 
-/// Whether the file is at fault, as opposed to a passing lack of file descriptors, say.
+/// Returns whether the error means a corrupt or missing file, rather than a transient problem such
+/// as running out of file descriptors.
 pub fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
     matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
@@ -142,7 +144,7 @@ impl Builder {
     }
 }
 
-/// An open segment, with the places of its frames.
+/// An open segment file, with the byte ranges of its frames.
 pub struct SegmentFile {
     file: File,
     size_bytes: u64,

@@ -61,7 +61,8 @@ impl Span {
         (first <= last).then_some((first, last))
     }
 
-    /// Whether it may have events in that time; an `until_ms` of 0 is open.
+    /// Returns whether the span may have events in this time range. An `until_ms` of 0 means
+    /// unbounded.
     pub fn overlaps_time(&self, since_ms: u64, until_ms: u64) -> bool {
         self.events > 0 && self.until_ms >= since_ms && (until_ms == 0 || self.since_ms <= until_ms)
     }

@@ -14,11 +14,13 @@ use crate::format::{block, row};
 use crate::shard::{Gap, Shard};
 use crate::types::{Export, Page};
 
-/// Events that one read decodes before it returns what it has, which keeps it to about a tenth of a second.
+/// Events that one read decodes before it returns what it has, which keeps it to about a tenth of a
+/// second.
 const READ_EVENTS_MAX: u64 = 256 << 10;
-/// Octets after which an export ends with the current block, well below the limit of a gRPC message.
+/// Size in bytes after which an export ends with the current block. Well below the gRPC message
+/// limit.
 const EXPORT_BYTES: usize = 1 << 20;
-/// Events after which it ends too, because the importer holds them uncompressed.
+/// Event count after which an export ends, since the importer holds events uncompressed.
 const EXPORT_EVENTS: usize = 16 << 10;
 
 fn missing(shard: &Shard) -> impl Iterator<Item = Gap> {

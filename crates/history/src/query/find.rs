@@ -19,7 +19,7 @@ struct Newest<'a> {
 }
 
 impl Newest<'_> {
-    /// Events before this time cannot get in.
+    /// Returns the time before which events can no longer enter the result.
     fn since_ms(&self) -> u64 {
         let oldest = self
             .events

@@ -1,7 +1,7 @@
-//! The counters of all rows of a report while it is summed up.
+//! Counter storage for aggregating a report.
 //!
-//! A week's report adds millions of small counts to random rows. With one octet for each counter, an addition touches one
-//! cache line and hardly ever branches. What does not fit into the octet is carried over to the row's `Counts`.
+//! A week's report adds millions of small counts to random rows. With one byte per counter, an
+//! addition touches one cache line and rarely branches. Overflow is carried to the row's `Counts`.
 
 use std::collections::HashMap;
 

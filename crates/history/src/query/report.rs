@@ -26,7 +26,8 @@ struct ReportAggregator<'a> {
     part: DomainPartition,
     hours: Range<u64>,
     groups: HashMap<Group, u32, RandomState>,
-    /// The position of each row, by group and 128-bit hash of the domain. Comparing names would cost another cache miss.
+    /// Index of each row, by group and 128-bit domain hash. Comparing names would cost another
+    /// cache miss.
     positions: HashMap<(u32, [u8; 16]), u32, RandomState>,
     keys: Vec<(u32, Box<[u8]>)>,
     counts: Matrix,
@@ -90,7 +91,8 @@ impl ReportAggregator<'_> {
             .domain
             .as_deref()
             .map(|domain| domain.trim_start_matches('@'));
-        // Decoding, lookups and additions are separate loops, so that the cache misses of each overlap.
+        // Decoding, lookups and additions are separate loops, so that the cache misses of each
+        // overlap.
         let mut rows: Vec<(_, &[u8])> = Vec::with_capacity(bytes.len() / 24);
         let mut additions: Vec<(u32, Counter, u64)> = Vec::with_capacity(bytes.len() / 4);
         rollup.domains(|domain, cells| {
@@ -207,8 +209,8 @@ impl ReportAggregator<'_> {
     }
 }
 
-/// Sums the second half of the shards on a further thread, if one can be started. Each thread needs a table of its own, so there are
-/// no more than two.
+/// Sums the second half of the shards on a further thread, if one can be started. Each thread needs
+/// a table of its own, so there are no more than two.
 fn sum_in_halves<'a>(
     shards: &[Arc<Shard>],
     sum: impl Fn(&[Arc<Shard>]) -> Result<ReportAggregator<'a>, QueryError> + Sync,

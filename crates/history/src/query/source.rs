@@ -17,7 +17,7 @@ use crate::format::span::Span;
 use crate::shard::Shard;
 use crate::types::Error;
 
-/// Why a query stopped.
+/// Error from a history query.
 pub enum QueryError {
     /// The query can run again once this segment is repaired.
     Damaged(Arc<Segment>),
@@ -40,7 +40,7 @@ pub enum Source<'a> {
     Tail(&'a Run),
 }
 
-/// Where the rows of a block are.
+/// Location of a block's rows.
 pub enum BlockLocation<'a> {
     File(&'a Arc<Segment>, Rc<SegmentFile>, Range<u64>),
     Memory(&'a Run),

@@ -138,7 +138,7 @@ impl Log {
         }
     }
 
-    /// Every event is either read and counted once, or lies in a gap. Returns the gaps.
+    /// Checks that every event is either read and counted once or lies in a gap. Returns the gaps.
     fn check(&self, store: &Store) -> Vec<Event> {
         let read = read_all(store, self.shard, &Filter::default(), 997);
         assert!(read.is_sorted_by(|a, b| a.id < b.id));

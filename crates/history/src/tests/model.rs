@@ -1,4 +1,4 @@
-//! Answers equal a naive computation, however the events were split, replayed and interrupted.
+//! Checks query results against a naive computation, across splits, replays and crashes.
 
 use std::fs;
 

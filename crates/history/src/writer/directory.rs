@@ -1,4 +1,4 @@
-//! The files of the history: their names, how they are written, and what a start makes of them.
+//! Naming, writing and loading of the history's files.
 
 use std::cmp::Reverse;
 use std::fs::{self, File};
@@ -18,7 +18,7 @@ const SEGMENT: &str = "segment1";
 const FLOOR: &str = "floor1";
 /// Every file has this name until it is complete and durable.
 const TEMPORARY: &str = "temporary";
-/// Octets that are given up around an unreadable sector.
+/// Bytes discarded around an unreadable sector.
 const SALVAGE_CHUNK_BYTES: usize = 64 << 10;
 
 pub struct Directory {
@@ -51,7 +51,8 @@ pub fn salvage(path: &Path) -> io::Result<Vec<u8>> {
 }
 
 impl Directory {
-    /// Loads floors and segments into `shared`, and deletes those that were superseded before a crash.
+    /// Loads floors and segments into `shared`, and deletes those that were superseded before a
+    /// crash.
     pub fn load(path: &Path, shared: &Shared) -> io::Result<Self> {
         let mut this = Self {
             path: std::path::absolute(path)?,
@@ -128,7 +129,8 @@ impl Directory {
         Ok(segment)
     }
 
-    /// A floor is the name of an empty file, so it needs no space. If it is lost, expired entries appear as a gap.
+    /// Updates a shard's retention floor. It is stored as the name of an empty file, so it needs no
+    /// space. If it is lost, expired entries appear as a gap.
     pub fn move_floor(&self, shard: u32, old: Floor, new: Floor) -> io::Result<()> {
         let path = self.floor_path(shard, new);
         fs::rename(self.floor_path(shard, old), &path).or_else(|_| fs::write(&path, []))

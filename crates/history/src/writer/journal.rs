@@ -14,7 +14,8 @@ const RETRY_PAUSE: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 }
 
 #[derive(Default)]
 pub struct Journal {
-    /// `None` until the next rewrite. After a failed write or fsync a file's contents are unknown, so it is never used again.
+    /// `None` until the next rewrite. After a failed write or fsync a file's contents are unknown,
+    /// so it is never used again.
     file: Option<File>,
     pub size_bytes: u64,
     unsynced: bool,
@@ -32,7 +33,7 @@ impl Journal {
         }
     }
 
-    /// Returns whether all tails are durable.
+    /// Syncs the journal and returns whether all tails are durable.
     pub fn sync(&mut self) -> bool {
         if std::mem::take(&mut self.unsynced)
             && let Some(Err(error)) = self.file.as_ref().map(File::sync_data)

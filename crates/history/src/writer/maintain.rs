@@ -11,13 +11,16 @@ use crate::format::segment::{Builder, Segment, is_damage};
 use crate::shard::now_ms;
 use crate::shared::lock;
 
-/// Octets that a merge aims at. Larger segments make reports faster, but a merge is done in memory and delays syncs.
+/// Target size of a merged segment in bytes. Larger segments speed up reports, but merging is done
+/// in memory and delays syncs.
 const MERGE_TARGET_BYTES: u64 = 8 << 20;
 /// Segments in one merge at most, which bounds its duration.
 const MERGED_SEGMENTS_MAX: usize = 64;
-/// Time that a merged segment covers at most. Files are deleted whole, so events stay on disk this long after they expired.
+/// Time that a merged segment covers at most. Files are deleted whole, so events stay on disk this
+/// long after they expired.
 const MERGED_MS_MAX: u64 = 24 * HOUR_MS;
-/// Age at which a tail is sealed and the journal is rewritten, so that events of quiet shards expire too.
+/// Age at which a tail is sealed and the journal is rewritten, so that events of quiet shards
+/// expire too.
 const TAIL_AGE_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// The first group of small consecutive segments that is large enough or cannot grow any more.

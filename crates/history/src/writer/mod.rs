@@ -19,11 +19,12 @@ use crate::inbox::{Batch, Job};
 use crate::shared::{Shared, lock};
 use crate::types::Retention;
 
-/// Octets at which a tail becomes a segment: about 4,000 events, which share two fsyncs.
+/// Size in bytes at which a tail becomes a segment: about 4,000 events, which share two fsyncs.
 const TAIL_BYTES_MAX: usize = 1 << 20;
-/// Octets at which the journal is rewritten. A start reads all of it. The tails together get a third of this.
+/// Journal size in bytes that triggers a rewrite. Startup reads all of it. The tails together may
+/// use a third of this.
 const JOURNAL_BYTES_MAX: u64 = 48 << 20;
-/// The same with the smallest retention, so that rewrites stay rare.
+/// Lower bound of the journal's size limit, so that rewrites stay rare with a small retention.
 const JOURNAL_BYTES_MIN: u64 = 96 << 10;
 /// How often an idle store looks for expired events.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
@@ -146,7 +147,8 @@ impl Writer {
         let mut changed = BTreeSet::new();
         let mut records = Vec::with_capacity(runs.values().flatten().map(Run::memory_bytes).sum());
         for (shard, runs) in runs {
-            // A power cut can tear the journal's unsynced end. The log is applied again from before that point.
+            // A power cut can tear the journal's unsynced end. The log is applied again from before
+            // that point.
             let last = self.shared.shard(shard).last;
             if runs.iter().any(|run| run.span.first <= last)
                 && let Err(error) = self.fill(shard, &runs)

@@ -13,7 +13,8 @@ use crate::format::segment::{Builder, Segment};
 use crate::shared::lock;
 
 impl Writer {
-    /// Replaces a damaged segment with segments of its intact blocks. Filters and rollups are computed again.
+    /// Replaces a damaged segment with segments of its intact blocks. Filters and rollups are
+    /// computed again.
     pub(super) fn repair(&mut self, segment: Arc<Segment>) -> io::Result<()> {
         let (shard, span) = (segment.shard, segment.span);
         if !self
@@ -39,7 +40,8 @@ impl Writer {
             next = block.span.last + 1;
         }
         builders.push(builder);
-        // What cannot be written becomes part of the gap; otherwise no query would succeed on a full disk.
+        // What cannot be written becomes part of the gap; otherwise no query would succeed on a
+        // full disk.
         let write = |builder| self.directory.write_segment(shard, builder).ok();
         let saved: Vec<Segment> = builders.into_iter().filter_map(write).collect();
         let lost = span
@@ -58,7 +60,8 @@ impl Writer {
     pub(super) fn import(&mut self, number: u32, import: &Import) -> io::Result<u64> {
         let shard = self.shared.shard(number);
         let mut expired = 0;
-        // A new replica lacks the log from its first entry on. What the peer's retention removed is not a loss.
+        // A new replica lacks the log from its first entry on. What the peer's retention removed is
+        // not a loss.
         if let Some(gap) = shard.gaps().first()
             && gap.first == shard.floor.index + 1
             && gap.first <= import.floor.index
@@ -75,7 +78,8 @@ impl Writer {
         Ok(expired + entries)
     }
 
-    /// Writes the parts of `runs` that lie in gaps, and returns their numbers of entries and events.
+    /// Writes the parts of `runs` that lie in gaps, and returns their numbers of entries and
+    /// events.
     pub(super) fn fill(&mut self, shard: u32, runs: &[Run]) -> io::Result<(u64, u64)> {
         let (mut entries, mut events) = (0, 0);
         for mut gap in self.shared.shard(shard).gaps() {

@@ -1,10 +1,11 @@
-//! A leader that was replaced, and does not know it yet: others know of entries that its rows lack.
+//! Tests a deposed leader that does not know it yet, and whose rows lack entries that others have
+//! seen.
 
 use queue::{LeaseSessionId, LeaseToken, SettleItem};
 
 use super::*;
 
-/// It said "over": a message that was delivered stayed in the queue, and was delivered again.
+/// Answering from stale rows would leave a delivered message in the queue, to be delivered again.
 #[test]
 fn settle_of_unknown_grant_goes_through_the_log() {
     let mut world = LeaderHarness::new();

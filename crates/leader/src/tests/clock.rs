@@ -9,7 +9,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 const DAY_MS: u64 = 86_400_000;
 
 impl LeaderHarness {
-    /// A new leader whose wall clock is so far past [`WALL`].
+    /// Starts a new leader whose wall clock is `ahead` of [`WALL`].
     fn restart(&mut self, ahead: Duration) {
         self.elect(ahead);
         self.turn(|leader, cx| leader.begin(cx));

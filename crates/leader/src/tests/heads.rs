@@ -1,8 +1,9 @@
-//! Bodies whose head came apart from their content.
+//! Tests bodies whose head is stored separately from their content.
 
 use super::*;
 
-/// The data of its Append is the head alone: handed out as the body, it was none that the edge had sent, and the mail waited.
+/// The Append's data is only the head. Sending it as the body would fail the digest check and delay
+/// the mail.
 #[test]
 fn a_body_that_came_in_chunks_is_read_from_the_log() {
     let mut world = LeaderHarness::new();

@@ -1,4 +1,4 @@
-//! What a delivery node says of the mail that it wants, and what it hears of the backlog.
+//! Tests delivery nodes' flow control hints and the backlog reported to them.
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn busy(lane: Option<(u32, &str)>, for_ms: u32) -> Request {
 }
 
 impl LeaderHarness {
-    /// As the driver of a node that leads shard 0 only.
+    /// Routes a hint as the driver of a node that leads only shard 0.
     fn send_hint(&mut self, request: Request) {
         let RouteAction::Hint(sessions, hint) = self.streams.route(1, request) else {
             panic!("it is no hint");
@@ -28,7 +28,7 @@ impl LeaderHarness {
         }
     }
 
-    /// The backlog that each handout of the next window names.
+    /// Runs the leader and returns the backlog reported in each handout.
     fn backlogs(&mut self) -> Vec<u64> {
         self.run();
         let backlog = |what: What| match what {
@@ -70,7 +70,7 @@ fn park_is_per_shard_and_tenant_but_busy_is_global() {
     assert!(world.backlogs().is_empty());
 }
 
-/// The wake may have been lost with the old stream, of whose end the queue node has not heard yet.
+/// The unpark request may have been lost on an old stream whose end the queue node has not noticed.
 #[test]
 fn parks_end_when_the_lease_session_is_attached_again() {
     let mut world = LeaderHarness::new();

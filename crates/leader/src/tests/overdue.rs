@@ -1,4 +1,4 @@
-//! Mail that expired while nobody could deliver it: the clock leaps, and it is tried before it is returned.
+//! Tests that mail which expired during an outage is attempted before it bounces.
 
 use queue::{LeaseSessionId, LeaseToken, SettleItem};
 
@@ -8,7 +8,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const WEEK: Duration = Duration::from_secs(7 * 86_400);
 
 impl LeaderHarness {
-    /// Another leader, after the shard has run for so long without delivery nodes.
+    /// Elects a new leader after the shard has run for `away` without delivery nodes.
     fn elected_after(mut self, away: Duration) -> LeaderHarness {
         self.rows.set_shard(queue::ShardState {
             time: Timestamp(WALL + away.as_millis() as u64),
@@ -19,7 +19,7 @@ impl LeaderHarness {
         self
     }
 
-    /// That leader before it has applied an entry of its own term.
+    /// Elects a new leader that has not yet applied an entry of its own term.
     pub(super) fn elect(&mut self, away: Duration) {
         let config = LeaderConfig {
             group: 1,
@@ -34,7 +34,7 @@ impl LeaderHarness {
         self.leader = Leader::elected(config, wall, &[], self.now);
     }
 
-    /// Time passes, second by second, for a node that is there; what was proposed.
+    /// Advances time second by second while sending keepalives. Returns the proposed commands.
     pub(super) fn advance(&mut self, session: u64, time: Duration) -> Vec<Command> {
         let mut commands = Vec::new();
         for _ in 0..time.as_secs() {
@@ -49,7 +49,7 @@ impl LeaderHarness {
         commands
     }
 
-    /// The items that were handed out since the last look, with their tokens.
+    /// Returns the items sent to the node since the last call, with their tokens.
     pub(super) fn handed_out(&mut self) -> Vec<(ItemId, LeaseToken)> {
         let heard = self.take_events().into_iter();
         let handouts = heard.filter_map(|what| match what {
@@ -61,18 +61,19 @@ impl LeaderHarness {
         handouts.collect()
     }
 
-    /// No host could be reached for it.
+    /// Settles an item as deferred because no host was reachable.
     pub(super) fn fail(&mut self, session: u64, handout: (ItemId, LeaseToken)) {
         self.fail_with(session, handout, 0);
     }
 
-    /// No host took a session for it, and the last one said `code` to that; 0: it said nothing.
+    /// Settles an item as deferred because no host accepted a session. `code` is the last reply, or
+    /// 0 for none.
     pub(super) fn fail_with(&mut self, session: u64, handout: (ItemId, LeaseToken), code: u16) {
         self.begin_to_fail_with(session, handout, code);
         self.run();
     }
 
-    /// The leader has that settle, and its window is still open.
+    /// Like `fail_with`, but leaves the settle batched and unproposed.
     pub(super) fn begin_to_fail_with(
         &mut self,
         session: u64,
@@ -112,7 +113,7 @@ impl LeaderHarness {
         self.turn(|leader, cx| leader.decide_settle(settle, request, cx));
     }
 
-    /// The node's connections to the host fail.
+    /// Marks the destination as unreachable for the session.
     fn busy(&mut self, session: u64) {
         let destination = mail::Destination::from_canonical("example.net");
         let (session, now) = (LeaseSessionId(session), self.now);
@@ -124,7 +125,7 @@ impl LeaderHarness {
     }
 }
 
-/// Notices and expiries.
+/// Counts the delay notification and expiry commands.
 fn timers(commands: &[Command]) -> usize {
     let timers = commands.iter();
     timers
@@ -132,7 +133,7 @@ fn timers(commands: &[Command]) -> usize {
         .count()
 }
 
-/// A queue that had no delivery node for a week returned all that had waited, without an attempt or after a single one.
+/// After a week without delivery nodes, waiting mail must get several attempts before it bounces.
 #[test]
 fn mail_that_expired_without_delivery_nodes_is_tried_for_some_minutes() {
     let mut world = LeaderHarness::new();
@@ -159,7 +160,7 @@ fn mail_that_expired_without_delivery_nodes_is_tried_for_some_minutes() {
     assert_eq!(attempts.last(), Some(&15));
 }
 
-/// The clock of a machine that slept leaps also while its leader stays.
+/// A suspended machine's clock jumps even without a leader change.
 #[test]
 fn clock_jump_bounces_nothing_without_an_attempt() {
     let mut world = LeaderHarness::new();
@@ -185,7 +186,7 @@ fn clock_jump_bounces_nothing_without_an_attempt() {
     assert!(items.iter().all(|item| world.is_queued(*item)));
 }
 
-/// Hundreds of thousands for a host that is gone must not wait until each had an attempt of its own.
+/// A huge backlog for a dead host must not wait until each item has had its own attempt.
 #[test]
 fn overdue_mail_for_dead_host_bounces_after_grace_period() {
     let mut world = LeaderHarness::new();
@@ -200,7 +201,7 @@ fn overdue_mail_for_dead_host_bounces_after_grace_period() {
     assert!(!items.iter().any(|item| world.is_queued(*item)));
 }
 
-/// A quarter of an hour after an outage all was returned that such a host had not been offered yet.
+/// Mail not yet offered to a deferring host must not bounce 15 minutes after an outage.
 #[test]
 fn overdue_mail_for_deferring_host_waits_for_an_attempt() {
     let mut world = LeaderHarness::new();
@@ -218,7 +219,8 @@ fn overdue_mail_for_deferring_host_waits_for_an_attempt() {
     assert!(world.is_queued(item));
 }
 
-/// A laptop was closed overnight: its senders heard of a delay, and a moment later the mail was delivered.
+/// After an overnight suspend, senders must not get a delay notification just before the mail is
+/// delivered.
 #[test]
 fn no_delay_notification_before_an_attempt() {
     let mut world = LeaderHarness::new();
@@ -235,7 +237,8 @@ fn no_delay_notification_before_an_attempt() {
     assert_eq!(timers(&commands), 1, "it could not be delivered");
 }
 
-/// 64 a second was all: what was due of a million parked messages would have held up all else for hours.
+/// Due timers must not be limited to 64 per second, or a million of them would block everything
+/// else for hours.
 #[test]
 fn due_timers_are_processed_without_waiting() {
     let mut world = LeaderHarness::new();
@@ -260,7 +263,7 @@ fn due_timers_are_processed_without_waiting() {
     assert_eq!(due, 300);
 }
 
-/// What comes due in its own time goes as before, though expired mail that waits for an attempt stands before it.
+/// Timers fire on time even when overdue mail awaiting an attempt precedes them in the index.
 #[test]
 fn overdue_mail_does_not_block_other_timers() {
     let mut world = LeaderHarness::new();

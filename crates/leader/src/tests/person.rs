@@ -1,4 +1,4 @@
-//! What a person does to items.
+//! Tests admin actions on items.
 
 use proto::v1::AdminAction;
 
@@ -23,7 +23,7 @@ impl LeaderHarness {
     }
 }
 
-/// Mail for a host that had been away was due, counted as "not in a state for it", and waited for the end of the pause.
+/// A retry must also cover mail that is already due but waiting for a destination pause to end.
 #[test]
 fn a_retry_ends_the_pause_of_a_destination_and_counts_all_that_waits() {
     let mut world = LeaderHarness::new();
@@ -41,7 +41,7 @@ fn a_retry_ends_the_pause_of_a_destination_and_counts_all_that_waits() {
     assert_eq!((answer.done, answer.marked, answer.missing), (3, 0, 0));
     world.run();
     let events = world.take_events();
-    // The node ends its own pause before it gets the first of them.
+    // The node ends its own pause before it gets the first item.
     let What::TryNow(first) = &events[0] else {
         panic!("{events:?}")
     };
@@ -52,7 +52,7 @@ fn a_retry_ends_the_pause_of_a_destination_and_counts_all_that_waits() {
     assert_eq!((answer.done, answer.marked, answer.missing), (0, 3, 0));
 }
 
-/// Who calls in vain may call again at once, but not a host that has just said "later".
+/// An unreachable host may be retried immediately, but not one that has just deferred.
 #[test]
 fn retry_of_leased_mail_respects_a_deferral() {
     let mut world = LeaderHarness::new();
@@ -114,7 +114,8 @@ fn held_item_records_actor_or_reason() {
     assert!(long.len() <= queue::RESULT_TEXT_MAX, "a row stays small");
 }
 
-/// What waited for a password of this relay's own goes as soon as the node has it; what is held stays held.
+/// Mail that waited for one of this relay's passwords is retried once the node has it. Held items
+/// stay held.
 #[test]
 fn node_retry_request_makes_waiting_items_due() {
     let mut world = LeaderHarness::new();
@@ -137,7 +138,7 @@ fn node_retry_request_makes_waiting_items_due() {
     assert_eq!(again.collect::<Vec<_>>(), [items[1]]);
 }
 
-/// The settle travels on another stream than the request, and waits for its window at the leader.
+/// The settle uses a different stream than the retry request, and is batched at the leader.
 #[test]
 fn a_delivery_nodes_retry_holds_before_and_after_the_settle_arrives() {
     let mut world = LeaderHarness::new();

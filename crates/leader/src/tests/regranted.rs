@@ -1,11 +1,12 @@
-//! An item that comes back to the lease session that had it before.
+//! Tests an item that is leased again to the session that held it before.
 
 use queue::{LeaseSessionId, SettleItem};
 
 use super::*;
 
-/// A node reattaches and lists an old grant, because nobody answered its settle. It never received the new grant: the stream broke.
-/// Without another handout the item would stay leased until its deadline.
+/// A node reattaches and lists an old grant, because nobody answered its settle. It never received
+/// the new grant: the stream broke. Without another handout the item would stay leased until its
+/// deadline.
 #[test]
 fn item_listed_under_old_token_is_resent() {
     let mut world = LeaderHarness::new();

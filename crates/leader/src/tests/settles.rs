@@ -1,10 +1,10 @@
-//! When a settle becomes an entry.
+//! Tests when batched settles are proposed.
 
 use queue::{LeaseSessionId, RecipientResult, SettleItem, Verdict};
 
 use super::*;
 
-/// A leader that has just been told the result of a leased item.
+/// Returns a leader that has just received the result of a leased item.
 fn leader_with_result(verdict: Verdict, with_credit: bool) -> LeaderHarness {
     let mut world = LeaderHarness::new();
     let session = LeaseSessionId(world.open(1));

@@ -14,7 +14,7 @@ impl LeaderHarness {
         }
     }
 
-    /// The body of `item` could not be read for its handout on `stream`.
+    /// Reports that the body of `item` could not be read for its handout on `stream`.
     fn unreadable(&mut self, item: ItemId, session: u64, stream: StreamId, again: bool) {
         let handout = (HandoutReason::Granted, 1);
         self.unreadable_of(handout, item, session, stream, again);
@@ -48,7 +48,8 @@ impl LeaderHarness {
         self.turn(|leader, cx| leader.handle_unreadable_body(what, cx));
     }
 
-    /// The node of `session` comes on a second stream with nothing in hand; how many handouts it hears.
+    /// Reattaches `session` on a second stream with no items listed. Returns the number of handouts
+    /// sent.
     fn reattach(&mut self, session: u64) -> usize {
         self.connect(2);
         self.reattach_on(2, session)
@@ -100,7 +101,7 @@ fn unreadable_body_is_retried_once_then_revoked() {
         assert!(credit(&mut world) > before, "the node never saw it");
         losses += 1;
         assert!(losses < 20, "it spins");
-        // By the schedule it is granted again, some minutes later.
+        // The retry schedule leases the item again a few minutes later.
         for _ in 0..1_000 {
             if world.granted(item).is_some() {
                 break;
@@ -120,7 +121,7 @@ fn unreadable_body_is_retried_once_then_revoked() {
     assert_eq!(losses, 5);
 }
 
-/// The node was at work on it, and another one was given it too.
+/// The node may be working on the item, so revoking it could give it to two nodes.
 #[test]
 fn item_resent_on_another_stream_is_not_revoked() {
     let mut world = LeaderHarness::new();
@@ -140,7 +141,7 @@ fn item_resent_on_another_stream_is_not_revoked() {
     assert_eq!(world.granted(item), None);
 }
 
-/// The node took another one for the leader for a moment, and came back on the stream that still stood.
+/// The node briefly tried another leader, then reattached on the stream that was still open.
 #[test]
 fn item_resent_on_the_same_stream_is_not_revoked() {
     let mut world = LeaderHarness::new();
@@ -151,7 +152,7 @@ fn item_resent_on_the_same_stream_is_not_revoked() {
         world.unreadable(item, session, 1, again);
         assert!(world.out.proposals.is_empty() && world.take_events().is_empty());
     }
-    // The second handout fails, and the first one may have reached the node: it is asked.
+    // The second handout fails, but the first may have reached the node, so the leader probes it.
     let second = (HandoutReason::Unlisted, 2);
     world.unreadable_of(second, item, session, 1, true);
     assert!(world.out.proposals.is_empty());
@@ -170,7 +171,8 @@ fn item_being_revoked_is_not_resent() {
     assert_eq!(world.granted(item), None);
 }
 
-/// The proposal was refused because too much was on its way, and the item stayed leased until its deadline.
+/// If the proposal is rejected as busy, it must be retried, or the item stays leased until its
+/// deadline.
 #[test]
 fn revocation_is_retried_after_a_failed_proposal() {
     let mut world = LeaderHarness::new();
@@ -187,7 +189,8 @@ fn revocation_is_retried_after_a_failed_proposal() {
     assert_eq!(world.granted(item), None);
 }
 
-/// Its rows may lack what the one before it had committed: a recipient would be told as failed who has the mail.
+/// The new leader's rows may lack committed entries, so it could bounce a recipient who has the
+/// mail.
 #[test]
 fn unready_leader_ignores_pending_header_reads() {
     let mut world = LeaderHarness::new();

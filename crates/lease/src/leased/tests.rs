@@ -1,4 +1,4 @@
-//! Fences, old tokens and other recipients.
+//! Tests for fencing, stale tokens and changed recipients.
 
 use super::*;
 use mail::Ulid;
@@ -59,9 +59,9 @@ fn fence_timeout_blocks_transactions_and_final_dots() {
     let late = start + FENCE_TIMEOUT;
     assert_eq!(leased.pass_dot(item(2), late), Err(StopReason::Fenced));
     assert_eq!(leased.begin(item(3), late), Err(StopReason::Fenced));
-    // What is past its dot is kept under the next lease session.
+    // An item past its final dot is carried over to the next lease session.
     assert_eq!(leased.past_dot(0).len(), 1);
-    // An answer counts from when its question was sent, not from when it came.
+    // A confirmation counts from when the request was sent, not from when the response arrived.
     leased.confirm_session(0, 5, start + Duration::from_secs(5));
     assert_eq!(leased.begin(item(3), late), Ok(()));
     assert_eq!(
@@ -85,7 +85,7 @@ fn a_dead_session_stays_dead() {
         Err(StopReason::Fenced),
         "granted under another lease session"
     );
-    // The queue grants it to us again: go on under the new token.
+    // The queue leases the item again, and the attempt continues under the new token.
     assert_eq!(
         leased.accept_handout(item(1), 0, 1, &handout(1, 8, 6, &[0])),
         HandoutOutcome::Known
@@ -94,8 +94,8 @@ fn a_dead_session_stays_dead() {
     assert_eq!(leased.begin_settle(item(1), true), Some((8, 6)));
 }
 
-/// The queue had a deferral, and its answer was lost: the item was due and came again, and then the deferral was answered too. The
-/// journal forgot the dot of the second attempt, so a restart would have sent the mail once more.
+/// A late response to a deferral arrives after the item was leased again. It must not erase the
+/// second attempt's journal entry, or a restart would send the message twice.
 #[test]
 fn stale_settle_response_does_not_affect_next_attempt() {
     let now = self::now();
@@ -152,8 +152,8 @@ fn changed_recipients_revoke_running_attempt() {
     assert_eq!(leased.pass_dot(item(1), now), Err(StopReason::Revoked));
 }
 
-/// The node stood still, lost the item to another one and got it back: the new grant fell with the old one, and the mail waited until
-/// the leader asked for it.
+/// A stalled node loses an item and then gets it back. The new grant must not be dropped with the
+/// revoked one, or the mail waits until the leader asks about it.
 #[test]
 fn revoked_item_resumes_when_granted_again() {
     let now = self::now();
@@ -168,7 +168,7 @@ fn revoked_item_resumes_when_granted_again() {
         HandoutOutcome::Known
     );
     assert_eq!(leased.begin(item(1), now), Err(StopReason::Revoked));
-    // The next grant comes after the attempt was refused, and before it was given up.
+    // The next grant arrives after the attempt was stopped but before it was abandoned.
     let next = handout(1, 9, 5, &[0]);
     assert_eq!(
         leased.accept_handout(item(1), 0, 1, &next),

@@ -1,4 +1,4 @@
-//! What stands in the journal, and what the queue is told, step by step.
+//! Tests the order of journal writes and settle requests.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -8,7 +8,7 @@ use super::*;
 use crate::leased::tests::{handout, item, now};
 use crate::{FENCE_TIMEOUT, HandoutOutcome, KEEPALIVE_INTERVAL, LEASED_ITEMS_MAX};
 
-/// A journal in memory, and the items of lease session 5.
+/// An in-memory journal and the items of lease session 5.
 struct Node {
     leased: LeasedItems,
     journal: BTreeMap<ItemId, v1::SettleRequest>,
@@ -55,7 +55,7 @@ impl Stores for Node {
 }
 
 impl Node {
-    /// Has items 1 to `count` in a transaction, under token 7.
+    /// Creates a node with items 1 to `count` in a transaction, under token 7.
     fn sending(count: u32) -> Node {
         let now = now();
         let mut leased = LeasedItems::new(FENCE_TIMEOUT);

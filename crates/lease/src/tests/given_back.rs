@@ -1,9 +1,10 @@
-//! What a node does not work on goes back to the queue.
+//! Tests that a node releases leases it is not working on.
 
 use super::*;
 
-/// The first request to open was committed and its answer was lost, so a deferral under the old grant was refused; the second request
-/// still named the item, and the queue kept it for this node until its deadline.
+/// The first `OpenSession` commits but its response is lost, so a deferral under the old grant is
+/// rejected. The second still claims the item, which would stay leased until its deadline unless
+/// released.
 #[test]
 fn finished_item_kept_by_new_session_is_released() {
     let mut world = Harness::open();
@@ -31,7 +32,7 @@ fn still_working_extends_leased_items_and_releases_others() {
     assert_eq!(world.receive(asked(1, 7)), ["extend [1@7]"]);
     assert_eq!(world.receive(asked(1, 6)), ["release 1@6"]);
     assert_eq!(world.receive(asked(2, 9)), ["release 2@9"]);
-    // A handout of it was on its way, or the node reattached meanwhile.
+    // A handout for the item was in flight, or the node reattached meanwhile.
     assert_eq!(world.receive(work(2, 9)), ["credit 1"], "it went back");
     assert_eq!(world.receive(work(2, 10)), ["work 2@10"]);
 }

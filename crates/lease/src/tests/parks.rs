@@ -1,4 +1,4 @@
-//! What queue nodes hear of parked lanes.
+//! Tests for lane parking hints.
 
 use super::*;
 use crate::parks::PENDING_PARKS_MAX;

@@ -1,22 +1,22 @@
-//! The addresses that a submitted message claims as its origin.
+//! Strict parsing of the addresses that a submitted message claims as its origin.
 //!
-//! Mail readers disagree about malformed fields, so the address that we check may not be the one
-//! that they show. Only fields that every reader reads alike are accepted here.
+//! Mail clients disagree about malformed fields, so the checked address could differ from the
+//! displayed one. Only unambiguous fields are accepted.
 
 use super::{find_closing_delimiter, has_encoded_word};
 use crate::Mailbox;
 use crate::header::field_name;
 
-/// Distinct addresses in From and Sender. Real mail has one or two, and each is kept in memory
-/// until the message ends.
+/// Maximum number of distinct addresses in From and Sender. Real mail has one or two, and each is
+/// kept in memory until the message ends.
 pub const AUTHORS_MAX: usize = 64;
 
 /// The addresses in the From and Sender fields of a header block, each once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Authors {
-    /// Of all From fields. There is at least one.
+    /// Addresses from all From fields. Never empty.
     pub from: Vec<Mailbox>,
-    /// Of all Sender fields. Outlook shows them in front of the author.
+    /// Addresses from all Sender fields. Outlook displays them before the author.
     pub sender: Vec<Mailbox>,
 }
 
@@ -37,7 +37,7 @@ pub enum AuthorError {
 }
 
 impl Authors {
-    /// Reads a header block.
+    /// Parses the authors from a header block.
     ///
     /// # Errors
     /// See [`AuthorError`].
@@ -98,9 +98,9 @@ fn fields(block: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 #[derive(Clone, Copy)]
 enum Token<'a> {
-    /// Text without white space outside of quotes, and without `@` outside of quotes.
+    /// A word with no unquoted whitespace and no unquoted `@`.
     Word(&'a str),
-    /// The same with such an `@`.
+    /// A word with an unquoted `@`.
     Address(&'a str),
     /// One of `<>,;:`.
     Special(char),
@@ -109,19 +109,19 @@ enum Token<'a> {
 /// Splits a field's value, and drops white space and comments.
 struct Lexer<'a> {
     rest: &'a str,
-    /// After one that is not closed, no later one is searched for its end: that would be quadratic.
+    /// Whether to look for comments. Cleared after an unclosed one, to avoid quadratic time.
     comments: bool,
     quotes: bool,
     /// An `@` was in quotes or in a comment.
     has_hidden_at: bool,
-    /// Other readers may end quotes or comments elsewhere.
+    /// Whether the value has a delimiter that other parsers may pair differently.
     has_stray_delimiter: bool,
 }
 
 impl<'a> Lexer<'a> {
     fn new(rest: &'a str) -> Lexer<'a> {
         let mut pieces = rest.split("=?").skip(1);
-        // Some readers take an encoded word whole, with the delimiters in it.
+        // Some clients treat an encoded word as one token, including any delimiters in it.
         let swallows_delimiter = |piece: &str| {
             let word = piece.rsplit_once("?=");
             word.is_some_and(|(word, _)| word.contains(['"', '(', ')', '\\']))

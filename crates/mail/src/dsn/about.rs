@@ -1,10 +1,10 @@
-//! What a report says in its own header of the message that it is about.
+//! Fields of the original message that a DSN repeats in its own header.
 
 use super::seven_bit;
 use crate::header::HeaderScanner;
 use crate::reply::truncate_utf8;
 
-/// What the header block says of its message, as far as it can stand in another header.
+/// The original Subject and Message-ID, if they are safe to repeat in the DSN's header.
 #[derive(Debug, Default)]
 pub(super) struct OriginalFields {
     pub(super) subject: Option<String>,
@@ -28,10 +28,11 @@ impl OriginalFields {
     }
 }
 
-/// Octets of a subject that a report repeats in its own.
+/// Maximum bytes of the original subject repeated in the DSN's subject.
 const SUBJECT_BYTES_MAX: usize = 200;
 
-/// A subject as it can stand in another header, cut where it is long. `None`: it is empty, or nobody knows what it says.
+/// Truncates and encodes a subject for reuse in the DSN's header. Returns `None` if it is empty or
+/// cannot be represented.
 fn reusable_subject(subject: &str) -> Option<String> {
     let is_unknown = |c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER;
     if subject.is_empty() || subject.contains(is_unknown) {
@@ -42,7 +43,7 @@ fn reusable_subject(subject: &str) -> Option<String> {
     if text.len() < subject.len() {
         match text.rfind(' ') {
             Some(end) => text.truncate(end),
-            // Half an encoded word says nothing.
+            // A truncated encoded word cannot be decoded.
             None if is_encoded => return None,
             None => {}
         }

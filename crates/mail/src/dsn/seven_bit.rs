@@ -1,18 +1,19 @@
-//! Text of any kind as lines of ASCII that every hop takes (RFC 2045, RFC 6533).
+//! Encodes arbitrary text as 7-bit lines that every hop accepts (RFC 2045, RFC 6533).
 
 use std::fmt::Write;
 
-/// Octets of a line without its CRLF (RFC 5322 section 2.1.1).
+/// Maximum line length in bytes, excluding CRLF (RFC 5322 section 2.1.1).
 const LINE_BYTES_MAX: usize = 998;
-/// Columns that a line should have at most (RFC 5322 section 2.1.1), which is also all that quoted-printable may have (RFC 2045
-/// section 6.7).
+/// Preferred maximum line width (RFC 5322 section 2.1.1), and the limit for quoted-printable
+/// (RFC 2045 section 6.7).
 const COLUMNS: usize = 76;
-/// Signs of an encoded word, which has 75 with its marks (RFC 2047 section 2).
+/// Maximum payload characters of an encoded word, which is limited to 75 with its delimiters
+/// (RFC 2047 section 2).
 const ENCODED_WORD_CHARS_MAX: usize = 60;
-/// Octets of a word that is not broken: shorter than a line with the longest name of a field before it.
+/// Maximum bytes of an unbroken word. Leaves room on the line for the longest field name.
 const WORD_BYTES_MAX: usize = 900;
 
-/// The content can stand in a message as it is: short lines of ASCII, each with its CRLF.
+/// Returns whether `content` needs no encoding: short ASCII lines that end in CRLF.
 pub(super) fn is_seven_bit_clean(content: &[u8]) -> bool {
     let mut lines = content.split(|b| *b == b'\n').peekable();
     while let Some(line) = lines.next() {
@@ -33,7 +34,7 @@ pub(super) fn is_seven_bit_clean(content: &[u8]) -> bool {
     true
 }
 
-/// Quoted-printable (RFC 2045 section 6.7): every octet comes back as it was.
+/// Encodes `content` losslessly as quoted-printable (RFC 2045 section 6.7).
 pub(super) fn quoted_printable(content: &[u8], out: &mut String) {
     let mut column = 0;
     let mut rest = content;
@@ -43,7 +44,7 @@ pub(super) fn quoted_printable(content: &[u8], out: &mut String) {
             (column, rest) = (0, next);
             continue;
         }
-        // White space at the end of a line is taken away by some hops.
+        // Some hops strip trailing whitespace.
         let last = after.is_empty() || after.starts_with(b"\r\n");
         let literal = match byte {
             b' ' | b'\t' => !last,
@@ -65,7 +66,8 @@ pub(super) fn quoted_printable(content: &[u8], out: &mut String) {
     }
 }
 
-/// A text in encoded words (RFC 2047), with spaces between them, which count for nothing. No character is cut.
+/// Encodes `text` as space-separated encoded words (RFC 2047), never splitting a character.
+/// Decoders ignore the spaces.
 pub(super) fn encoded_words(text: &str) -> String {
     let mut words = vec![String::new()];
     for c in text.chars() {
@@ -88,7 +90,7 @@ pub(super) fn encoded_words(text: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// A header field of these words, folded where it gets long. A word longer than a line can be is broken.
+/// Writes a header field, folding between words. Words too long for a line are split.
 pub(super) fn write_field<'a>(
     out: &mut String,
     name: &str,
@@ -112,12 +114,13 @@ pub(super) fn write_field<'a>(
     out.push_str("\r\n");
 }
 
-/// An address for `utf-8;` in a part of seven bits: `utf-8-addr-xtext` of RFC 6533 section 3.
+/// Encodes an address as `utf-8-addr-xtext` (RFC 6533 section 3), for use after `utf-8;` in a 7-bit
+/// part.
 pub(super) fn encode_address(text: &str) -> String {
     escape(text, |c| c.is_ascii_graphic() && !"\\+=".contains(c))
 }
 
-/// What a host said, with the characters that are not ASCII in the same form.
+/// Escapes non-ASCII characters in remote text as `\x{HEX}`.
 pub(super) fn escape_non_ascii(text: &str) -> String {
     escape(text, |c| c.is_ascii())
 }
@@ -140,7 +143,7 @@ mod tests {
 
     use super::*;
 
-    /// By the rules as they stand in the RFC.
+    /// Reference quoted-printable decoder.
     fn decode(text: &str) -> Vec<u8> {
         let text = text.replace("=\r\n", "");
         let mut parts = text.split('=');

@@ -1,4 +1,4 @@
-//! Reports as their readers see them.
+//! Tests for DSN composition.
 
 use mail_parser::{MessageParser, MimeHeaders};
 
@@ -55,7 +55,7 @@ fn dsn_includes_envid_orcpt_and_requested_content() {
     ));
     let message = "Content-Type: message/rfc822\r\nContent-Transfer-Encoding: 7bit\r\n\r\nSubject: hi\r\n\r\none\r\ntwo\r\n";
     assert!(text.contains(message), "{text}");
-    // Eight bits may stand in no such part, and a report must reach its reader.
+    // 8-bit content is omitted, so that the DSN stays deliverable.
     let text = compose("gr\u{fc}n\r\n".as_bytes());
     assert!(text.is_ascii() && text.contains("text/rfc822-headers"));
 }
@@ -111,7 +111,7 @@ fn bounce_is_seven_bit_with_text_and_status_parts() {
     assert!(!text[..composed.header_size].contains("Content-Transfer-Encoding"));
 }
 
-/// The parts as another program reads them: type, and decoded text.
+/// Parses a DSN with an independent parser and returns each part's type and decoded text.
 fn read(composed: &ComposedDsn) -> Vec<(String, String)> {
     let message = MessageParser::default().parse(&composed.bytes).unwrap();
     let parts = message.parts[1..].iter().map(|part| {
@@ -123,7 +123,7 @@ fn read(composed: &ComposedDsn) -> Vec<(String, String)> {
     parts.collect()
 }
 
-/// A report that quoted an umlaut wanted 8BITMIME, and was lost where the sender's host has none.
+/// A DSN that requires 8BITMIME is lost if the sender's host does not support it.
 #[test]
 fn dsn_is_seven_bit_with_short_lines_for_any_input() {
     let recipients = [ReportedRecipient {
@@ -196,7 +196,7 @@ fn dsn_references_original_and_states_queue_time() {
     let subject =
         format!("\r\nSubject: Undelivered mail:\r\n {word}\r\n {word}\r\n {word} ...\r\nDate: ");
     assert!(text.contains(&subject), "{text}");
-    // As its reader sees it.
+    // Returns the subject as a mail client decodes it.
     let subject = |of_message: &str| {
         let text = of(
             format!("Message-ID: 1 2\r\nSubject: {of_message}\r\n").as_bytes(),

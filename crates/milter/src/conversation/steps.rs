@@ -8,7 +8,7 @@ use crate::limits::{BODY_PACKET_BYTES_MAX, FIELD_BYTES_MAX};
 use crate::macros::{self, Stage};
 use crate::packet::{self, action, option, string};
 
-/// The first version that knows the step DATA.
+/// The first protocol version with the DATA step.
 const VERSION_WITH_DATA: u32 = 4;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -17,19 +17,20 @@ pub(super) enum Step {
     Connect,
     Helo,
     Mail,
-    /// With the recipient's position.
+    /// Carries the recipient's index.
     Rcpt(usize),
     Data,
-    /// With the octet of the header at which the field begins.
+    /// Carries the field's byte offset in the header.
     Field(usize),
     EndOfHeader,
-    /// With the octet of the body at which the part begins.
+    /// Carries the chunk's byte offset in the body.
     Body(usize),
     End,
 }
 
 impl Step {
-    /// Its letter, the option that leaves it out, the option that leaves its reply out, and the stage of its macros.
+    /// Returns the step's command letter, the option that skips it, the option that skips its
+    /// reply, and its macro stage.
     fn wire_info(self) -> (u8, u32, u32, Option<Stage>) {
         use option::*;
         match self {
@@ -51,7 +52,7 @@ impl Step {
 }
 
 impl Conversation<'_> {
-    /// The step after the present one.
+    /// Returns the next step.
     pub(super) fn next_step(&self) -> Step {
         let next = match self.step {
             Step::Rcpt(number) => Step::Rcpt(number + 1),
@@ -65,7 +66,7 @@ impl Conversation<'_> {
         }
     }
 
-    /// The first step after those of the present kind.
+    /// Returns the next step of a different kind, skipping any remaining steps of the current kind.
     pub(super) fn next_step_kind(&self) -> Step {
         let (next, otherwise) = match self.step {
             Step::Negotiate => return Step::Connect,
@@ -90,7 +91,8 @@ impl Conversation<'_> {
         }
     }
 
-    /// Whether the present step is a field that the milter wants and cannot be told of.
+    /// Returns whether the current step is a header field that the milter wants but that exceeds
+    /// the packet limit.
     pub(super) fn is_field_too_large(&self) -> bool {
         let Step::Field(at) = self.step else {
             return false;
@@ -99,13 +101,14 @@ impl Conversation<'_> {
         size > FIELD_BYTES_MAX && self.options & option::NO_HEADERS == 0
     }
 
-    /// Writes the present step, as far as the milter wants it; true: a reply is due.
+    /// Writes the current step, unless the milter opted out of it. Returns whether a reply is
+    /// expected.
     pub(super) fn write_step(&self, out: &mut Vec<u8>) -> bool {
         let (letter, unwanted, unanswered, stage) = self.step.wire_info();
         if self.step == Step::Data && self.version < VERSION_WITH_DATA {
             return false;
         }
-        // Also before a step that is left out: filters read the macros of earlier steps later.
+        // Send macros even for a skipped step, because filters read them in later steps.
         if let Some(stage) = stage {
             self.write_macros(out, letter, stage);
         }
@@ -117,7 +120,7 @@ impl Conversation<'_> {
     }
 
     fn write_macros(&self, out: &mut Vec<u8>, letter: u8, stage: Stage) {
-        // Older milters know no macros of these stages.
+        // Older protocol versions have no macros for these stages.
         let is_late = matches!(stage, Stage::Data | Stage::EndOfHeader | Stage::End);
         if is_late && self.version < VERSION_MAX {
             return;
@@ -172,7 +175,7 @@ impl Conversation<'_> {
         }
     }
 
-    /// Filters expect a line feed alone where a value is folded.
+    /// Writes a header field's name and value. Filters expect a bare LF at folds.
     fn write_field(&self, out: &mut Vec<u8>, field: &[u8]) {
         string(out, field_name(field).unwrap_or_default());
         let mut value = &field[memchr(b':', field).map_or(0, |colon| colon + 1)..];

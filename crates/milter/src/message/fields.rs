@@ -1,4 +1,5 @@
-//! A header while it is changed. Fields are found by name without a search: a sender decides how many a milter has to delete.
+//! An editable header, indexed by field name because the sender controls how many fields a milter
+//! has to delete.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -11,11 +12,11 @@ use crate::types::Error;
 
 #[derive(Debug, Default)]
 pub(super) struct EditableHeader {
-    /// Whole fields by their number; `None`: deleted.
+    /// Fields by ID. `None` marks a deleted field.
     all: Vec<Option<Bytes>>,
-    /// Their numbers, from the top of the header.
+    /// Field IDs in header order.
     order: VecDeque<usize>,
-    /// The same for each name in lower case, without those that were deleted.
+    /// IDs of the remaining fields in header order, by lower-case name.
     by_name: HashMap<Vec<u8>, VecDeque<usize>>,
 }
 
@@ -52,14 +53,15 @@ impl EditableHeader {
         }
     }
 
-    /// With the empty line, which keeps a body that had none before it from being read as fields.
+    /// Serializes the header. Always adds the blank line, so that the body cannot be read as
+    /// fields.
     pub fn into_header(self) -> Bytes {
         let fields = self.order.iter().filter_map(|n| self.all[*n].as_deref());
         let parts: Vec<&[u8]> = fields.chain([b"\r\n".as_slice()]).collect();
         parts.concat().into()
     }
 
-    /// Puts a field behind `index` others, or behind all.
+    /// Inserts a field after `index` others, or at the end.
     fn place(&mut self, index: usize, field: Bytes) {
         let name = field_name(&field).unwrap_or_default().to_ascii_lowercase();
         let number = self.all.len();
@@ -81,12 +83,13 @@ impl EditableHeader {
     }
 }
 
-/// Occurrences count from 1; filters that say 0 mean the first too.
+/// Converts a 1-based occurrence to an index. Some filters send 0 for the first.
 fn position(occurrence: u32) -> usize {
     occurrence.saturating_sub(1) as usize
 }
 
-/// One field, whatever the value holds: no line of it is empty or begins another field (RFC 5322 section 2.2.3).
+/// Builds exactly one field from any value, by dropping blank lines and indenting continuation
+/// lines (RFC 5322 section 2.2.3).
 fn compose(name: &[u8], value: &[u8]) -> Result<Bytes, Error> {
     // RFC 5322 section 3.6.8.
     if name.is_empty() || !name.iter().all(|b| b.is_ascii_graphic() && *b != b':') {

@@ -1,4 +1,4 @@
-//! What one milter hears, and what its answers mean.
+//! Tests for the packets sent to one milter and the handling of its responses.
 
 use bytes::Bytes;
 use mail::Reply;
@@ -10,7 +10,7 @@ use proptest::test_runner::RngSeed;
 
 use crate::scripted::{CONTENT, Script, envelope, negotiation, numbered, packet, session, text};
 
-/// The letters of what was heard, without macros.
+/// Returns the command letters of the received packets, excluding macros.
 fn steps(received: &[String]) -> String {
     let letters = received.iter().filter_map(|packet| packet.chars().next());
     letters.filter(|letter| *letter != 'D').collect()
@@ -51,7 +51,7 @@ async fn milter_receives_the_whole_session() {
     assert_eq!(text(&filtered.message), CONTENT);
 }
 
-/// It is no failure of the milter, which `onFailure: Accept` would let pass.
+/// This must be a rejection, not a milter failure, which `onFailure: Accept` would let through.
 #[tokio::test]
 async fn a_field_that_fits_no_packet_is_refused() {
     let content = |length: usize| format!("X:{}\r\n{CONTENT}", "a".repeat(length - 4));
@@ -201,7 +201,8 @@ async fn one_refused_recipient_refuses_the_message_and_is_named() {
     );
 }
 
-/// How a conversation ends that gets this input in such pieces; `None`: it waits for more.
+/// Feeds `input` in chunks of `piece` bytes and returns how the conversation ends, or `None` if it
+/// needs more input.
 fn ending(input: &[u8], piece: usize) -> Option<String> {
     let (envelope, message) = (envelope(), Message::new(Bytes::from(CONTENT)));
     let session = session(&envelope);

@@ -1,5 +1,6 @@
-//! Real milters, each started here with a configuration of its own that asks nothing of the network. They need Debian's packages `rspamd`,
-//! `opendkim`, `clamav-daemon`, `clamav-milter`, `openssl` and `python3-dkim`:
+//! Real milters, each started here with a configuration of its own that asks nothing of the
+//! network. They need Debian's packages `rspamd`, `opendkim`, `clamav-daemon`, `clamav-milter`,
+//! `openssl` and `python3-dkim`:
 //!
 //! `cargo test -p milter --test milter_suite -- --ignored`
 
@@ -19,7 +20,8 @@ use crate::scripted::{filter, milter_at, text};
 const HEADER: &str = "From: a@example.com\r\nTo:b@example.org\r\nSubject:  two\r\n\tlines \r\n\
                       Date: Thu, 1 Jan 2026 00:00:00 +0000\r\nMessage-ID: <1@example.com>\r\n\r\n";
 
-/// A folder, and the programs that run in it. `DIR` in a file or a command line stands for its path.
+/// A temporary directory and the processes running in it. `DIR` in a file or command line is
+/// replaced by its path.
 struct Sandbox {
     folder: TempDir,
     children: Vec<Child>,
@@ -56,7 +58,7 @@ impl Sandbox {
 
     /// Starts a program, and waits until it listens on the socket of this name.
     async fn start(&mut self, line: &str, socket: &str) -> Milter {
-        // In a group of its own, so that its workers end with it.
+        // Use a new process group, so that the workers are killed too.
         let child = self.command(line).process_group(0).spawn().expect(line);
         self.children.push(child);
         let path = self.folder.path().join(socket);
@@ -86,7 +88,7 @@ impl Drop for Sandbox {
 #[ignore = "needs rspamd"]
 async fn rspamd_marks_rewrites_and_rejects() {
     let mut place = Sandbox::new();
-    // It wants a name server, and asks nothing of it without modules.
+    // rspamd requires a name server, but sends no queries without modules.
     let names = UdpSocket::bind("127.0.0.1:0").unwrap();
     let names = names.local_addr().unwrap();
     place.write(
@@ -145,7 +147,8 @@ async fn rspamd_marks_rewrites_and_rejects() {
     );
 }
 
-/// The simple canonicalization (RFC 6376 section 3.4.1) forgives no octet that the milter was told otherwise than it stands in the message.
+/// Simple canonicalization (RFC 6376 section 3.4.1) fails if the milter received any byte
+/// differently from the message.
 #[tokio::test]
 #[ignore = "needs opendkim, openssl and dkimpy"]
 async fn what_opendkim_signs_verifies() {
@@ -201,7 +204,7 @@ async fn clamav_marks_clean_mail_and_quarantines_the_rest() {
         .start("clamav-milter -c DIR/milter.conf", "milter")
         .await];
 
-    // It defers until it has found clamd.
+    // clamav-milter defers until it has connected to clamd.
     let content = format!("X-Virus-Status: forged\r\n{HEADER}hello\r\n");
     let mut clean = filter(&chain, &content).await;
     for _ in 0..100 {

@@ -1,4 +1,4 @@
-//! A milter that answers by a script and notes what it hears, and the session that tests tell it.
+//! A scripted milter that records the packets it receives, and a sample SMTP session.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 pub const CONTENT: &str = "From: a@example.com\r\nSubject:  two\r\n\tlines\r\n\r\nhello\r\n";
-/// Octets of a new body.
+/// Size limit of a replacement body in bytes.
 pub const BYTES_MAX: u64 = 4 << 20;
 
 pub fn packet(letter: u8, data: impl AsRef<[u8]>) -> Vec<u8> {
@@ -23,13 +23,13 @@ pub fn numbered(letter: u8, number: u32, data: &str) -> Vec<u8> {
     packet(letter, [&number.to_be_bytes(), data.as_bytes()].concat())
 }
 
-/// Like rspamd it asks for all actions.
+/// Builds a negotiation response that requests all actions, as rspamd does.
 pub fn negotiation(version: u32, options: u32, macros: &[u8]) -> Vec<u8> {
     let numbers = [version, 0x1ff, options].map(u32::to_be_bytes).concat();
     packet(b'O', [&numbers, macros].concat())
 }
 
-/// What a milter does after a packet.
+/// An action that the scripted milter takes in response to a packet.
 #[derive(Clone)]
 pub enum Act {
     Send(Vec<u8>),
@@ -37,7 +37,8 @@ pub enum Act {
     Close,
 }
 
-/// Acts for the packets that begin with a text, as they are noted. Others get "continue", negotiation version 6.
+/// Actions keyed by a prefix of the recorded packet text. Other packets get "continue", and
+/// negotiation gets version 6.
 #[derive(Clone, Default)]
 pub struct Script(Vec<(&'static str, Vec<Act>)>);
 
@@ -51,7 +52,7 @@ impl Script {
         self
     }
 
-    /// Listens on loopback for one connection; the task gives what it heard.
+    /// Listens on loopback for one connection. The task returns the received packets.
     pub async fn start(self) -> (Milter, JoinHandle<Vec<String>>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let milter = milter_at(&listener.local_addr().unwrap().to_string());
@@ -59,7 +60,8 @@ impl Script {
         (milter, tokio::spawn(serve))
     }
 
-    /// Each packet is noted as its letter and data, with `|` for NUL.
+    /// Serves one connection. Returns each received packet as its letter and data, with `|` for
+    /// NUL.
     pub async fn serve(self, mut socket: impl AsyncRead + AsyncWrite + Unpin) -> Vec<String> {
         let mut received = Vec::new();
         while let Ok(length) = socket.read_u32().await {
@@ -88,7 +90,7 @@ impl Script {
         received
     }
 
-    /// One message through this milter alone.
+    /// Filters one message through only this milter.
     pub async fn play(self, content: &str) -> (ChainResult, Vec<String>) {
         let (milter, task) = self.start().await;
         let filtered = filter(&[milter], content).await;

@@ -1,4 +1,5 @@
-//! Lists of addresses: names become encoded words, domains A-labels.
+//! Converts address lists to ASCII: display names become encoded words, and domains become
+//! A-labels.
 
 use std::borrow::Cow;
 
@@ -7,13 +8,13 @@ use mail::Domain;
 use super::percent;
 use super::words::{Piece, Token, word};
 
-/// Signs that end a word without white space.
+/// Special characters that end a word.
 const SPECIALS: &[u8] = b"()<>\",;:";
 
-/// The pieces of a list. `None`: a local part in it is not ASCII, and no other form of the address exists (RFC 6531).
-/// With `forces_ascii`, such an address is percent-encoded instead.
+/// Tokenizes an address list. Returns `None` if a local part is non-ASCII and so has no ASCII form
+/// (RFC 6531). With `forces_ascii`, such an address is percent-encoded instead.
 ///
-/// They are produced one by one, because a token takes far more memory than the comma it may be.
+/// Tokens are produced lazily, because a token takes far more memory than its text.
 pub(crate) fn tokens(value: &[u8], forces_ascii: bool) -> Option<impl Iterator<Item = Token<'_>>> {
     let has_ascii_form = forces_ascii || lexemes(value).all(|lexeme| lexeme.has_ascii_form());
     has_ascii_form.then(|| lexemes(value).flat_map(Lexeme::tokens))
@@ -27,7 +28,7 @@ struct Lexeme<'a> {
 }
 
 enum LexemeKind {
-    /// It needs no change.
+    /// Needs no conversion.
     Plain,
     Comment,
     QuotedName,
@@ -66,7 +67,7 @@ impl<'a> Lexeme<'a> {
 
 fn lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
     let value = value.trim_ascii_end();
-    // What is not closed once is not looked for again: that would take the square of the time.
+    // After an unclosed delimiter, stop looking for that kind, to avoid quadratic time.
     let (mut at, mut comments, mut quotes, mut brackets) = (0, true, true, true);
     std::iter::from_fn(move || {
         let rest = &value[at..];
@@ -113,7 +114,7 @@ fn lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
     })
 }
 
-/// Behind the sign that closes what `text` opens; comments stand in comments.
+/// Returns the offset just after the delimiter that closes the start of `text`. Comments may nest.
 fn closing(text: &[u8], closes: u8) -> Option<usize> {
     let (mut depth, mut quoted) = (1_usize, false);
     for (at, byte) in text.iter().enumerate().skip(1) {
@@ -135,7 +136,7 @@ fn closing(text: &[u8], closes: u8) -> Option<usize> {
     None
 }
 
-/// Without the backslashes before signs, and without line ends.
+/// Removes backslash escapes and line endings.
 fn unquoted(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.iter().filter(|byte| !matches!(byte, b'\r' | b'\n'));
@@ -158,7 +159,8 @@ fn escaped_address(text: &[u8]) -> Vec<u8> {
     ascii.into_owned()
 }
 
-/// An address, perhaps in angle brackets, whose domain is not ASCII.
+/// Converts the domain of an optionally bracketed address to A-labels. Returns `None` if the
+/// address has no ASCII form.
 fn address(text: &[u8]) -> Option<Cow<'_, [u8]>> {
     let at = text.iter().rposition(|b| *b == b'@')?;
     let (local, domain) = text.split_at(at + 1);

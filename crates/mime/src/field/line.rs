@@ -1,4 +1,4 @@
-//! Fields as they are written: encoded words (RFC 2047), and lines that are folded where white space stands.
+//! Writes header fields with encoded words (RFC 2047), folding at whitespace.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -6,15 +6,15 @@ use base64::engine::general_purpose::STANDARD;
 use super::words::{Piece, Token};
 use crate::encode::escape;
 
-/// Columns of a line (RFC 2047 section 2).
+/// Maximum line width (RFC 2047 section 2).
 pub(super) const COLUMNS: usize = 76;
-/// Octets of a word that stays whole: a line has room for it behind the longest name of a field.
+/// Maximum bytes of an unbroken word. Leaves room on the line for the longest field name.
 pub(super) const WORD_BYTES_MAX: usize = 800;
 const BEGIN: &str = "=?utf-8?";
-/// Signs of an encoded word between its marks; a multiple of four, as base64 wants it.
+/// Maximum payload characters of an encoded word. A multiple of four, for base64.
 const ENCODED_WORD_CHARS_MAX: usize = 60;
 
-/// The last place up to `at` that is not within a character of UTF-8.
+/// Returns the last UTF-8 character boundary at or before `at`.
 fn end_of_character(text: &[u8], at: usize) -> usize {
     let is_within = |at: &usize| text.get(*at).is_some_and(|byte| byte >> 6 == 0b10);
     let mut places = (at - 3..=at).rev();
@@ -22,18 +22,19 @@ fn end_of_character(text: &[u8], at: usize) -> usize {
     found.unwrap_or(at).min(text.len())
 }
 
-/// What readers drop of the spaces beside an encoded word: all of them before another one, and else all but one.
+/// Returns the spaces that decoders drop next to an encoded word: all of them between two encoded
+/// words, otherwise all but one.
 fn dropped_spaces(space: &[u8], beside_encoded: bool) -> &str {
     let kept = usize::from(!beside_encoded);
     let lost = space.get(kept..).unwrap_or_default();
     std::str::from_utf8(lost).unwrap_or_default()
 }
 
-/// A field on its way.
+/// Writes one header field, folding as needed.
 pub(crate) struct FieldWriter<'o> {
     out: &'o mut Vec<u8>,
     column: usize,
-    /// Nothing stands behind the name yet: the first word is not folded.
+    /// Whether nothing follows the name yet. The first word is never folded.
     first: bool,
 }
 
@@ -52,7 +53,7 @@ impl<'o> FieldWriter<'o> {
         self.out.extend_from_slice(b"\r\n");
     }
 
-    /// Writes a piece that is never broken unless no line could hold it.
+    /// Writes a word, splitting it only if no line could hold it.
     pub(crate) fn put(&mut self, space: &[u8], word: &[u8]) {
         let mut space = space;
         let mut rest = word;
@@ -75,7 +76,8 @@ impl<'o> FieldWriter<'o> {
         }
     }
 
-    /// Writes pieces. Texts that follow each other are encoded as one, with the space between them, which would be lost otherwise.
+    /// Writes tokens. Adjacent texts are encoded together with their whitespace, which would
+    /// otherwise be lost.
     pub(crate) fn tokens<'t>(&mut self, tokens: impl Iterator<Item = Token<'t>>) {
         let mut tokens = tokens.peekable();
         let mut after_encoded = false;
@@ -124,14 +126,14 @@ impl<'o> FieldWriter<'o> {
         }
     }
 
-    /// Encodes a text, in as many words as it needs.
+    /// Writes `text` as one or more encoded words.
     fn text(&mut self, mut space: &[u8], text: &str) {
         let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"!*+-/ ".contains(&byte);
         let width = |octets: &str| -> usize {
             let all = octets.bytes();
             all.map(|byte| if stays(byte) { 1 } else { 3 }).sum()
         };
-        // Latin letters stay legible for those who see the source.
+        // Use Q encoding for mostly Latin text, to keep the source legible.
         let others = text.chars().filter(|c| *c >= '\u{250}').count();
         let quoted = 2 * others <= text.chars().count();
         let fits = |piece: &str| match quoted {

@@ -1,4 +1,4 @@
-//! One header field in seven bits and lines that are not too long, by what its value is made of.
+//! Converts one header field to 7-bit text with short lines, according to the syntax of its value.
 
 pub(crate) mod addresses;
 mod line;
@@ -11,7 +11,7 @@ use crate::header::{Field, needs_conversion};
 use line::FieldWriter;
 use words::Token;
 
-/// Fields of names and addresses.
+/// Fields that contain address lists.
 const ADDRESSES: [&[u8]; 18] = [
     b"From",
     b"Sender",
@@ -32,7 +32,7 @@ const ADDRESSES: [&[u8]; 18] = [
     b"Errors-To",
     b"List-Id",
 ];
-/// Fields of identifiers, addresses of pages, and traces, in which no encoded word may stand.
+/// Fields with identifiers, URLs or trace data, where encoded words are not allowed.
 const IDENTIFIERS: [&[u8]; 21] = [
     b"Received",
     b"Return-Path",
@@ -56,7 +56,7 @@ const IDENTIFIERS: [&[u8]; 21] = [
     b"Received-SPF",
     b"Date",
 ];
-/// Fields that people read.
+/// Fields with human-readable text.
 const TEXTS: [&[u8]; 6] = [
     b"Subject",
     b"Comments",
@@ -67,8 +67,8 @@ const TEXTS: [&[u8]; 6] = [
 ];
 const PARAMETERS: [&[u8]; 2] = [b"Content-Type", b"Content-Disposition"];
 
-/// Writes a field that cannot stay as it is. Only an address with letters in its local part that are not ASCII has no other form: its
-/// field keeps them, unless `forces_ascii` has them percent-encoded.
+/// Rewrites a field that the next hop would not accept. Non-ASCII local parts have no ASCII form
+/// and are kept, unless `forces_ascii` requests percent-encoding.
 pub(crate) fn rewrite(field: Field<'_>, forces_ascii: bool, out: &mut Vec<u8>) {
     let is_one = |names: &[&[u8]]| names.iter().any(|name| field.is(name));
     if is_one(&PARAMETERS) {

@@ -9,31 +9,31 @@ use super::words::{self, decode_unlabeled};
 use crate::PARAMETERS_MAX;
 use crate::header::Field;
 
-/// Octets of a parameter that is written as it stands.
+/// Maximum bytes of a parameter that is written unchanged.
 const PLAIN_BYTES_MAX: usize = 800;
-/// Signs of one section of a parameter that is written in several.
+/// Characters per section of an RFC 2231 continued parameter.
 const SECTION_CHARS: usize = 54;
-/// Bytes of a name that is repeated before each section. Names in use have fewer than 30.
+/// Maximum bytes of a name that is repeated before each section. Real names have fewer than 30.
 const NAME_BYTES_MAX: usize = 100;
 /// A section is at least this many times as long as its name, so repeating the name adds little.
 const SECTION_PER_NAME: usize = 4;
 
-/// Parameters with names of files.
+/// Parameters that hold file names.
 const FILE_NAME_PARAMETERS: [&str; 2] = ["name", "filename"];
 
-/// A parameter.
+/// A `name=value` parameter of a header field.
 #[derive(Debug)]
 pub(crate) struct Parameter<'a> {
-    /// In lower case.
+    /// The name in lower case.
     pub(crate) name: String,
-    /// Without its quotes.
+    /// The unquoted value.
     pub(crate) value: Cow<'a, [u8]>,
-    /// As it stands.
+    /// The original text of the parameter.
     raw: &'a [u8],
 }
 
-/// The value before the parameters, in lower case, and these. `None`: they are more than
-/// [`PARAMETERS_MAX`].
+/// Parses a field value into its lower-cased main value and its parameters. Returns `None` if there
+/// are more than [`PARAMETERS_MAX`].
 pub(crate) fn read(value: &[u8]) -> Option<(String, Vec<Parameter<'_>>)> {
     let (first, mut rest) = split_parameter(value);
     let first = without_comment(first).to_ascii_lowercase();
@@ -50,7 +50,7 @@ pub(crate) fn read(value: &[u8]) -> Option<(String, Vec<Parameter<'_>>)> {
         }
         let name = String::from_utf8_lossy(whole[..equals].trim_ascii()).to_ascii_lowercase();
         let value = whole[equals + 1..].trim_ascii();
-        // `Report (1).pdf` should stand in quotes, and has no comment.
+        // In an unquoted file name such as `Report (1).pdf`, parentheses are not a comment.
         let is_file = FILE_NAME_PARAMETERS
             .iter()
             .any(|file| name.starts_with(file))
@@ -68,7 +68,8 @@ pub(crate) fn read(value: &[u8]) -> Option<(String, Vec<Parameter<'_>>)> {
     Some((String::from_utf8_lossy(&first).into_owned(), all))
 }
 
-/// Up to the next semicolon that is in no quotes, and what follows it. It may be missing behind quotes: `name="x" size=1`.
+/// Splits at the next unquoted semicolon. Tolerates a missing semicolon after a quoted value:
+/// `name="x" size=1`.
 fn split_parameter(text: &[u8]) -> (&[u8], &[u8]) {
     let (mut quoted, mut escaped) = (false, false);
     for (at, byte) in text.iter().enumerate() {
@@ -115,14 +116,15 @@ fn unquoted(value: &[u8]) -> Cow<'_, [u8]> {
     out.into()
 }
 
-/// Writes the field. Parameters that are not ASCII or too long get the form of RFC 2231; `charset` takes the place of a declared one.
+/// Writes the field, using RFC 2231 for non-ASCII or overlong parameters. `charset` replaces any
+/// declared charset.
 pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) {
     let (first, _) = split_parameter(field.value);
     let Some((_, parameters)) = read(field.value) else {
         return percent::write(field, out);
     };
     let mut line = FieldWriter::begin(field.name, out);
-    // What follows is put behind it without white space.
+    // Hold back each item so that its semicolon can be appended without whitespace.
     let mut pending = match (first.trim_ascii(), charset) {
         (b"", Some(_)) => b"text/plain".to_vec(),
         (first, _) if first.is_ascii() => {
@@ -155,7 +157,7 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
         if let Some((base, _)) = one.name.split_once('*')
             && let Some(value) = joined.get_mut(base)
         {
-            // It stands where its first section stood.
+            // Write the joined value at the position of its first section.
             for section in value.take().iter().flat_map(|value| sections(base, value)) {
                 next(&mut line, section.into_bytes());
             }
@@ -173,7 +175,7 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
         }
         let name = percent::escape(one.name.as_bytes());
         let name = String::from_utf8_lossy(&name);
-        // The extended form counts. What stands beside it is for readers that do not know it.
+        // The extended form takes precedence. The plain form is only a fallback for older clients.
         let has_extended_form = name.ends_with('*') || extended.contains(&*one.name);
         if has_extended_form || name.len() > NAME_BYTES_MAX {
             next(&mut line, percent::escape(&whole).into_owned());
@@ -192,7 +194,8 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
     line.end();
 }
 
-/// Values in several sections, which are not ASCII and do not say what they are: `name*0="Über"; name*1="sicht"`.
+/// Joins continued parameters that are non-ASCII and declare no charset: `name*0="Über";
+/// name*1="sicht"`.
 fn joined<'p>(parameters: &'p [Parameter<'_>]) -> HashMap<&'p str, Option<String>> {
     let mut all: HashMap<&str, BTreeMap<u32, &Parameter<'_>>> = HashMap::new();
     let mut others = HashSet::new();
@@ -222,7 +225,8 @@ fn joined<'p>(parameters: &'p [Parameter<'_>]) -> HashMap<&'p str, Option<String
         .collect()
 }
 
-/// `name*=utf-8''...`, or `name*0*=utf-8''...` and further ones. No character is cut.
+/// Encodes a value as `name*=utf-8''...`, or as sections from `name*0*=utf-8''...` on. Never splits
+/// a character.
 fn sections<'a>(name: &'a str, value: &'a str) -> impl Iterator<Item = String> + 'a {
     let stays = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     let width = move |c: char| {

@@ -1,4 +1,5 @@
-//! Identifiers and traces: an octet that is not ASCII is written by its number, as in the address of a page (RFC 3987 section 3.1).
+//! Percent-encodes non-ASCII bytes in identifier and trace fields, as in URLs (RFC 3987 section
+//! 3.1).
 
 use std::borrow::Cow;
 
@@ -7,13 +8,13 @@ use super::words::split;
 use crate::encode::HEXADECIMAL;
 use crate::header::Field;
 
-/// `%XX`.
+/// Encodes a byte as `%XX`.
 pub(super) fn encode(byte: u8) -> [u8; 3] {
     let digit = |value: u8| HEXADECIMAL[usize::from(value & 15)];
     [b'%', digit(byte >> 4), digit(byte)]
 }
 
-/// `%XX` for each octet above 127.
+/// Percent-encodes all non-ASCII bytes.
 pub(crate) fn escape(text: &[u8]) -> Cow<'_, [u8]> {
     if text.is_ascii() {
         return text.into();
@@ -28,7 +29,7 @@ pub(crate) fn escape(text: &[u8]) -> Cow<'_, [u8]> {
     out.into()
 }
 
-/// The field, folded between its words, and between identifiers that stand side by side.
+/// Writes the field percent-encoded, folding between words and between adjacent identifiers.
 pub(super) fn write(field: Field<'_>, out: &mut Vec<u8>) {
     let mut line = FieldWriter::begin(field.name, out);
     for (space, word) in split(field.value) {

@@ -1,4 +1,4 @@
-//! Fields before and after, and as another's reader understands them.
+//! Tests that an independent parser reads header fields the same before and after conversion.
 
 use mail_parser::{Address, HeaderValue, MessageParser, MimeHeaders};
 
@@ -73,7 +73,7 @@ fn machine_readable_fields_are_split_not_encoded() {
         after.replace([' ', '\r', '\n'], ""),
         key.replace([' ', '\r', '\n'], "")
     );
-    // What only looks like an encoded word is none in a subject either.
+    // An invalid encoded word is not treated as encoded, even in a subject.
     let odd = format!("Subject: =?utf-8?x?{}?=\r\n", "x".repeat(2000));
     assert!(rewritten(odd.as_bytes()).starts_with("Subject: =?utf-8?x?xxx"));
     let one = format!("=?utf-8?b?{}?=", "QUJD".repeat(200));
@@ -231,7 +231,7 @@ mod any {
 
     use super::{parsed_values, rewritten};
 
-    /// The reader keeps or drops spaces between words by rules of its own.
+    /// Normalizes spaces between words, which mail-parser keeps or drops by its own rules.
     fn words(texts: &[String], space: &str) -> Vec<String> {
         let one = |text: &String| {
             text.split_ascii_whitespace()

@@ -1,4 +1,4 @@
-//! Text in header fields as it is found: words, some of them encoded (RFC 2047).
+//! Splits header field text into words, some of which are encoded words (RFC 2047).
 
 use std::borrow::Cow;
 
@@ -10,7 +10,7 @@ use encoding_rs::{Encoding, WINDOWS_1252};
 
 use super::line::{COLUMNS, WORD_BYTES_MAX};
 
-/// What people wrote may lack its last signs.
+/// Tolerates missing padding and trailing bits.
 const LENIENT: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new()
@@ -27,16 +27,18 @@ pub(crate) struct Token<'a> {
 
 #[derive(Debug)]
 pub(crate) enum Piece<'a> {
-    /// It stands as it is.
+    /// Written unchanged.
     Plain(Cow<'a, [u8]>),
-    /// So does this encoded word, and white space between it and another one counts for nothing.
+    /// An existing encoded word, written unchanged. Whitespace between two encoded words is
+    /// ignored.
     Encoded(&'a [u8]),
-    /// It is to be encoded. It may have been so before, in a way that cannot stay: white space counts as beside [`Piece::Encoded`] then.
+    /// Text to encode. If it came from an unusable encoded word, adjacent whitespace is treated as
+    /// for [`Piece::Encoded`].
     Text { text: String, was_encoded: bool },
 }
 
 impl Piece<'_> {
-    /// What people wrote, and nobody encoded.
+    /// Creates a piece from raw, unencoded text.
     pub(crate) fn text(bytes: &[u8]) -> Piece<'static> {
         Piece::Text {
             text: decode_unlabeled(bytes),
@@ -47,7 +49,7 @@ impl Piece<'_> {
 
 impl<'a> Token<'a> {
     pub(crate) fn new(space: &'a [u8], piece: Piece<'a>) -> Token<'a> {
-        // Where a line ended, readers see a space.
+        // A folded line reads as one space.
         let folded = space.iter().any(|b| *b != b' ') || space.len() > COLUMNS / 2;
         let space = if folded { b" " } else { space };
         Token {
@@ -56,14 +58,14 @@ impl<'a> Token<'a> {
         }
     }
 
-    /// The words as they are.
+    /// Tokenizes `value` without encoding any word.
     pub(crate) fn plain(value: &'a [u8]) -> impl Iterator<Item = Token<'a>> {
         let all = split(value);
         all.map(|(space, word)| Token::new(space, Piece::Plain(word.into())))
     }
 }
 
-/// White space and the word behind it, again and again.
+/// Splits `value` into pairs of leading whitespace and word.
 pub(crate) fn split(value: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let mut rest = value.trim_ascii_end();
     std::iter::from_fn(move || {
@@ -76,7 +78,7 @@ pub(crate) fn split(value: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     })
 }
 
-/// What people wrote, in UTF-8 or else in what most others used.
+/// Decodes text as UTF-8, falling back to Windows-1252.
 pub(crate) fn decode_unlabeled(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
@@ -87,8 +89,8 @@ pub(crate) fn decode_unlabeled(bytes: &[u8]) -> String {
     }
 }
 
-/// The words of a text. One that is too long for a line is encoded where people read it; programs would not understand that, and take a
-/// space in it instead.
+/// Tokenizes a text. Overlong words are encoded if `human_readable` is set; in machine-readable
+/// fields they are split with a space instead.
 pub(crate) fn tokens(value: &[u8], human_readable: bool) -> impl Iterator<Item = Token<'_>> {
     split(value).map(move |(space, one)| Token::new(space, word(one, human_readable)))
 }
@@ -99,7 +101,7 @@ pub(crate) fn word(word: &[u8], human_readable: bool) -> Piece<'_> {
     match (looks_encoded, stays) {
         (true, true) => Piece::Encoded(word),
         (false, true) => Piece::Plain(word.into()),
-        // It is longer than it may be, or has octets in it that it should have encoded.
+        // The encoded word is too long, or contains unencoded 8-bit bytes.
         (true, false) => match decode(word) {
             Some(text) => Piece::Text {
                 text,
@@ -112,7 +114,7 @@ pub(crate) fn word(word: &[u8], human_readable: bool) -> Piece<'_> {
     }
 }
 
-/// The text of an encoded word, or of several without the space that should stand between them.
+/// Decodes one encoded word, or several that lack the space between them.
 fn decode(word: &[u8]) -> Option<String> {
     let mut rest = word.strip_prefix(b"=?")?.strip_suffix(b"?=")?;
     let mut text = String::new();
@@ -123,7 +125,7 @@ fn decode(word: &[u8]) -> Option<String> {
     Some(text + &decode_one(rest)?)
 }
 
-/// Character set, encoding and signs.
+/// Decodes `charset?encoding?payload`.
 fn decode_one(inside: &[u8]) -> Option<String> {
     let mut parts = inside.splitn(3, |b| *b == b'?');
     let (charset, encoding, payload) = (parts.next()?, parts.next()?, parts.next()?);

@@ -1,4 +1,4 @@
-//! Which limit keeps a site's mail waiting, for people.
+//! Describes, for operators, which limit is delaying a site's mail.
 
 use std::time::{Duration, Instant};
 
@@ -9,10 +9,12 @@ use super::site::Site;
 use crate::key::{LimitState, LimitStates};
 use crate::{format_rate, hourly_rate, millis};
 
-/// A limit that kept mail waiting so lately still binds: it lets go for a moment with each message.
+/// A limit that delayed mail this recently still counts as binding, because it clears briefly for
+/// each message.
 const RECENT: Duration = Duration::from_secs(1);
 
-/// `hold_off_left`: what is left of a new allocator's wait.
+/// Returns the limit that is delaying the site's mail, if any. `hold_off_left` is the remaining
+/// hold-off time of a new allocator.
 pub(super) fn binding_constraint(
     site: &Site,
     keys: &LimitStates,

@@ -1,5 +1,6 @@
-//! The start of each run: which limits hold for each site, and what all sites hold of them. Nothing of it is kept between runs, so a
-//! changed limit or a lost node cannot leave a count behind.
+//! The first step of each allocator run: determines which limits apply to each site and totals
+//! their usage. The totals are recomputed on every run, so a changed limit or lost node cannot
+//! leave a stale count.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -60,7 +61,7 @@ impl UsageCounter<'_> {
         }
     }
 
-    /// The limit that the provider's replies and its slow start make.
+    /// Registers the limit derived from the provider's replies and slow start, and returns its key.
     fn register_learned_limit(
         &mut self,
         demand: &v1::SiteDemand,

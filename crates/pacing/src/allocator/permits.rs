@@ -1,4 +1,5 @@
-//! Permits: which message of all nodes begins next. Tenants by their weights, then priority, then age.
+//! Grants message permits, deciding which message starts next across all nodes: by tenant weight,
+//! then priority, then age.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
@@ -12,24 +13,26 @@ use crate::fair::AGING_INTERVAL;
 use crate::key::LimitStates;
 use crate::turns::FairScheduler;
 
-/// What the order of permits remembers beside each limit's turns.
+/// Permit scheduling state that is not tied to a single limit.
 #[derive(Debug, Default)]
 pub(super) struct PermitScheduler {
-    /// Between tenants that wait at different limits.
+    /// Fair scheduling between tenants waiting on different limits.
     turns: FairScheduler,
     granted: u32,
 }
 
-/// The flows of one tenant that take their turns at one limit, best first. Each is a site and a place among its flows.
+/// One tenant's flows waiting on one limit, best first. Each flow is a site index and an index into
+/// that site's flows.
 struct TenantQueue {
     key: Option<Arc<str>>,
     tenant: String,
     flows: VecDeque<(usize, usize)>,
-    /// Beyond the other lines of its limit, and over all limits.
+    /// The tenant's virtual-time lead over the other queues on this limit, and its lead across all
+    /// limits.
     lead: (u64, u64),
 }
 
-/// Hands out all permits that are due. Gives when the next one is, where that is a matter of time.
+/// Grants all permits that are due. Returns when the next one is due, if that depends only on time.
 pub(super) fn allocate(
     sites: &mut [&mut Site],
     keys: &mut LimitStates,
@@ -38,12 +41,14 @@ pub(super) fn allocate(
 ) -> Option<Instant> {
     let mut lines = lines(sites, keys, order);
     let mut next: Option<Instant> = None;
-    // Limits that are due, and are kept for a better message whose other limits are due in a moment.
+    // Limits that have capacity now but are reserved for a higher-ranked message whose other limits
+    // are due shortly.
     let mut reserved: HashSet<String> = HashSet::new();
     while !lines.is_empty() {
         update_leads(&mut lines, keys, order);
         lines.sort_by_key(|line| Reverse(line.lead));
-        // A grant makes no other flow due, so those that are not drop out of this run.
+        // A grant never makes another flow due, so flows that are not due are dropped from this
+        // run.
         while let Some(line) = lines.last_mut() {
             let Some((at, place)) = line.flows.pop_front() else {
                 lines.pop();
@@ -88,11 +93,12 @@ fn lines(sites: &[&mut Site], keys: &LimitStates, order: &PermitScheduler) -> Ve
     for (at, site) in sites.iter().enumerate().filter(|(_, site)| site.is_live) {
         let flows = site.demand.flows.iter().enumerate();
         for (place, flow) in flows.filter(|(_, flow)| needs_permit(site, flow)) {
-            // Tenants take turns at the limit with the lowest rate.
+            // Tenants are scheduled fairly on the limit with the lowest rate.
             let interval = |name: &&Arc<str>| keys.get(*name).map(|key| key.interval());
             let key = site.keys.iter().max_by_key(interval);
             let priority = if is_by_age { 0 } else { flow.priority };
-            // A site whose slot is wanted elsewhere owes one message first.
+            // A site whose slot is being reclaimed goes first, so it can send one message before
+            // closing.
             let rank = (Reverse(priority), site.granted > 0, flow.arrived_ms);
             all.entry((key, &flow.tenant))
                 .or_default()
@@ -101,7 +107,7 @@ fn lines(sites: &[&mut Site], keys: &LimitStates, order: &PermitScheduler) -> Ve
     }
     let mut all: Vec<_> = all.into_iter().collect();
     all.iter_mut().for_each(|(_, flows)| flows.sort());
-    // Of lines with equal leads the last one goes first.
+    // Among queues with equal leads, the last one goes first.
     all.sort_by_key(|(_, flows)| Reverse(flows[0].0));
     let lines = all.into_iter().map(|((key, tenant), flows)| TenantQueue {
         key: key.cloned(),
@@ -112,7 +118,8 @@ fn lines(sites: &[&mut Site], keys: &LimitStates, order: &PermitScheduler) -> Ve
     lines.collect()
 }
 
-/// Leads at different limits cannot be compared as they are: each counts from the lowest at its limit.
+/// Computes each queue's lead relative to the lowest lead on the same limit. Raw leads on different
+/// limits are not comparable.
 fn update_leads(lines: &mut [TenantQueue], keys: &LimitStates, order: &PermitScheduler) {
     let mut lowest: HashMap<Option<Arc<str>>, u64> = HashMap::new();
     for line in lines.iter_mut() {
@@ -127,7 +134,8 @@ fn update_leads(lines: &mut [TenantQueue], keys: &LimitStates, order: &PermitSch
     }
 }
 
-/// When all limits let the flow's next message begin; `None`: after a report.
+/// Returns when all limits allow the flow's next message, or `None` if that must wait for a node's
+/// report.
 fn due(
     site: &Site,
     flow: &v1::FlowDemand,

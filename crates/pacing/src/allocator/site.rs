@@ -1,4 +1,4 @@
-//! One next hop of one node, as the allocator knows it.
+//! The allocator's state for a site: one next hop on one delivery node.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,28 +14,29 @@ const DIAL_AHEAD: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct Site {
     pub(super) demand: v1::SiteDemand,
-    /// The limits of all its messages, as of this run.
+    /// Keys of the limits that apply to all of the site's messages in this run.
     pub(super) keys: Vec<Arc<str>>,
-    /// The limits of its connections: those; without any, its only tenant's.
+    /// Keys of the limits on the site's connections: `keys` or, if that is empty, the limit of the
+    /// site's only tenant.
     pub(super) slot_keys: Vec<Arc<str>>,
-    /// Its node answers.
+    /// Whether the site's node is connected and reporting.
     pub(super) is_live: bool,
     pub(super) granted: u32,
     pub(super) charged: u32,
-    /// The number of the answer that carries `granted`; `None`: it is not sent yet.
+    /// Number of the answer that carried `granted`, or `None` if not sent yet.
     pub(super) sent_in_answer: Option<u64>,
-    /// When it got its first slot, or lost its last one.
+    /// When the site got its first slot or lost its last one.
     pub(super) slots_changed_at: Instant,
-    /// It has had a permit since then.
+    /// Whether the site has received a permit after `slots_changed_at`.
     pub(super) is_served: bool,
-    /// Permits that were not reported yet, by tenant.
+    /// Permits not yet reported as used or returned, by tenant.
     pub(super) outstanding: HashMap<String, u32>,
-    /// Permits for the next answer.
+    /// Permits to send in the next answer.
     pub(super) unsent_permits: Vec<v1::Permits>,
 }
 
 impl Site {
-    /// Connections that are open already stay: they were within the limit of whoever allowed them.
+    /// Creates a site. Connections already open are kept, since an earlier grant allowed them.
     pub(super) fn new(demand: v1::SiteDemand, now: Instant) -> Site {
         Site {
             keys: Vec::new(),
@@ -52,7 +53,7 @@ impl Site {
         }
     }
 
-    /// Takes the next report; its node obeys the answers up to `acked_answer`.
+    /// Applies a new report. The node has applied all answers up to number `acked_answer`.
     pub(super) fn update(&mut self, demand: v1::SiteDemand, acked_answer: u64) {
         if self.sent_in_answer.is_some_and(|told| acked_answer >= told) {
             self.charged = self.granted;
@@ -67,7 +68,7 @@ impl Site {
         self.demand = demand;
     }
 
-    /// Changes its slots, and the counts of its limits with them.
+    /// Sets the site's slot count and updates the load on its limits.
     pub(super) fn set_granted(&mut self, granted: u32, keys: &mut LimitStates, now: Instant) {
         let charged = self.charged.max(granted);
         for name in &self.slot_keys {
@@ -82,7 +83,7 @@ impl Site {
         (self.granted, self.charged, self.sent_in_answer) = (granted, charged, None);
     }
 
-    /// The limits of one tenant's messages.
+    /// Returns the keys of the limits that apply to one tenant's messages.
     pub(super) fn keys_of<'a>(&'a self, flow: &'a v1::FlowDemand) -> impl Iterator<Item = &'a str> {
         let own = flow.limit.iter().map(|limit| &*limit.key);
         self.keys.iter().map(|name| &**name).chain(own)
@@ -92,13 +93,13 @@ impl Site {
         self.outstanding.get(&flow.tenant).copied().unwrap_or(0)
     }
 
-    /// Open connections for which no permit is on its way.
+    /// Returns the number of idle connections with no outstanding permit.
     pub(super) fn free_connections(&self) -> u32 {
         let permits = self.outstanding.values().sum();
         self.demand.idle.saturating_sub(permits)
     }
 
-    /// The flows with a message that could begin soon.
+    /// Returns the flows with a message that could start soon.
     pub(super) fn due_flows<'a>(
         &'a self,
         keys: &'a LimitStates,

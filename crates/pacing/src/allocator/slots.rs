@@ -1,6 +1,8 @@
-//! Connection slots: evenly between the sites that need them, and in turns where there are fewer slots than sites.
+//! Allocates connection slots evenly among the sites that need them, and rotates them when there
+//! are fewer slots than sites.
 //!
-//! **Invariant:** a slot that is taken back stays charged until its node has seen that answer and reports the connection closed.
+//! **Invariant:** a reclaimed slot stays charged until its node has seen that answer and reports
+//! the connection closed.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -10,12 +12,13 @@ use super::site::Site;
 use crate::LONG_PAUSE;
 use crate::key::{CONNECTION_IDLE_MAX, LimitStates};
 
-/// How long a site keeps a scarce slot while another one waits. A new connection takes up to a second, so shorter turns would waste much.
+/// How long a site keeps a scarce slot while another one waits. A new connection takes up to a
+/// second, so shorter turns would waste much.
 const TIME_SLICE: Duration = Duration::from_secs(5);
-/// The same while a tenant waits that no connection serves, or more urgent mail.
+/// Replaces `TIME_SLICE` while more urgent mail, or a tenant without any connection, is waiting.
 const SHORT_TIME_SLICE: Duration = Duration::from_millis(100);
 
-/// Takes back what is not used, what is paused, and what exceeds a limit that was lowered.
+/// Reclaims slots that are unused, paused or above a lowered limit.
 pub(super) fn trim(sites: &mut [&mut Site], keys: &mut LimitStates, now: Instant) {
     sites.sort_by_key(|site| std::cmp::Reverse(site.granted));
     for site in sites.iter_mut().filter(|site| site.is_live) {
@@ -33,7 +36,8 @@ pub(super) fn trim(sites: &mut [&mut Site], keys: &mut LimitStates, now: Instant
     }
 }
 
-/// Hands out the free slots, and takes slots back for the sites that are left waiting. Gives those of them that have no connection.
+/// Grants free slots and reclaims slots for sites still waiting. Returns the indices of waiting
+/// sites that have no slot.
 pub(super) fn allocate(
     sites: &mut [&mut Site],
     keys: &mut LimitStates,
@@ -64,7 +68,8 @@ pub(super) fn allocate(
     waiting.filter(|at| sites[*at].granted == 0).collect()
 }
 
-/// The narrowest limit that has no slot left. Who gives one of those back frees one of the pool's too.
+/// Returns the narrowest limit with no free slot. Releasing one of its slots also frees one of the
+/// pool's.
 fn full_key(site: &Site, keys: &LimitStates) -> Option<Arc<str>> {
     let all = site
         .slot_keys
@@ -75,7 +80,8 @@ fn full_key(site: &Site, keys: &LimitStates) -> Option<Arc<str>> {
     narrowest.map(|(name, _)| name.clone())
 }
 
-/// The sites without a slot that have mail of a tenant, or of a priority, which no site with a slot has. One for each tenant.
+/// Returns the slotless sites that have mail for a tenant or priority not served by any site with a
+/// slot. One site per tenant.
 fn urgent(
     sites: &[&mut Site],
     needy: &[usize],
@@ -101,7 +107,8 @@ fn urgent(
     urgent
 }
 
-/// Takes one slot back for each waiting site that has a better claim than a holder, unless one is being closed already.
+/// Reclaims one slot for each waiting site with a better claim than a current holder, unless a slot
+/// is already closing.
 fn reclaim(
     sites: &mut [&mut Site],
     waiting: &[(usize, Arc<str>)],
@@ -146,13 +153,14 @@ fn reclaim(
                 site.set_granted(site.granted - 1, keys, now);
                 *promised += 1;
             }
-            // Those behind it have no better claim.
+            // Later sites in the list have no better claim.
             None => drop(exhausted.insert(name)),
         }
     }
 }
 
-/// Who gives a slot to a site that has so many: a site without mail, then one that has two more, then the one whose `turn` ended first.
+/// Picks the site that must give a slot to a site holding `held_slots` slots. Prefers a site with
+/// unneeded slots, then one with at least two more, then the one whose `turn` ended first.
 fn victim(
     sites: &[&mut Site],
     holders: &[usize],
@@ -166,7 +174,7 @@ fn victim(
         } else if site.granted >= held_slots + 2 {
             1
         } else {
-            // A connection that has had no permit yet would have been made in vain.
+            // Closing a connection before its first permit would waste it.
             let is_waiting = !site.is_served && site.demand.flows.iter().all(|flow| flow.metered);
             let turn = turn.map(|turn| {
                 if is_waiting && turn == TIME_SLICE {

@@ -1,4 +1,5 @@
-//! Mail that is under several limits at once, with nodes that answer at once and always have idle connections.
+//! Tests mail subject to several limits at once. Nodes respond instantly and always have idle
+//! connections.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -14,7 +15,8 @@ fn rate(key: &str, per_second: u32) -> v1::SharedLimit {
     }
 }
 
-/// The permits of each site in 20 seconds. A site has its limits, and the mail of one tenant with that tenant's limit.
+/// Returns the permits each site gets in 20 seconds. Each site is given as its limits, one tenant
+/// and that tenant's limit.
 #[expect(clippy::disallowed_methods, reason = "an Instant has no other origin")]
 fn permits(sites: &[(Vec<v1::SharedLimit>, &str, Option<v1::SharedLimit>)]) -> Vec<u32> {
     let start = Instant::now();
@@ -22,7 +24,7 @@ fn permits(sites: &[(Vec<v1::SharedLimit>, &str, Option<v1::SharedLimit>)]) -> V
     let (mut all, mut used) = (vec![0; sites.len()], BTreeMap::new());
     for ms in 1..20_000 {
         let now = start + Duration::from_millis(ms);
-        // They begin one after the other, so that their limits are due at different moments.
+        // Stagger the sites' starts so that their limits are due at different times.
         let begun = (0..).zip(sites).filter(|(site, _)| ms > site * 37);
         let demands = begun.map(|(site, (limits, tenant, limit))| v1::SiteDemand {
             site,

@@ -1,4 +1,5 @@
-//! The allocator and the nodes' shares on a simulated clock, with delays, deaths and changes of leader, as a provider sees them.
+//! Simulates the allocator and the nodes' shares with delays, crashes and leader changes, and
+//! checks what the provider observes.
 
 mod crossed;
 mod node;

@@ -1,4 +1,4 @@
-//! A delivery node with one next hop, reduced to what shares concern.
+//! A simulated delivery node with one next hop. Models only rate-limit shares.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -15,9 +15,9 @@ const WINDOW: u32 = 20;
 
 enum Connection {
     Dialing(Instant),
-    /// Whether it has had no message yet.
+    /// The flag is true until the connection has carried a message.
     Idle(bool),
-    /// The host sees the message then.
+    /// The host receives the message at the given time.
     Sending(Instant, String, Option<Permit>),
     Closing(Instant),
 }
@@ -25,7 +25,7 @@ enum Connection {
 #[derive(Default)]
 pub struct Node {
     share: Share,
-    /// By tenant: weight and messages.
+    /// Weight and number of waiting messages, by tenant.
     mail: BTreeMap<String, (u32, u32)>,
     connections: Vec<Connection>,
     is_throttled: bool,
@@ -43,7 +43,7 @@ impl Node {
         self.mail.entry(tenant.into()).or_insert((weight, 0)).1 += messages;
     }
 
-    /// Its process dies and starts again with the same mail.
+    /// Simulates a crash and restart that keeps the waiting mail.
     pub fn restart(&mut self, provider: &mut Provider) {
         provider.connections -= self.connections.len() as u32;
         *self = Node {
@@ -81,7 +81,8 @@ impl Node {
         self.connections.iter().filter(|one| is(one)).count() as u32
     }
 
-    /// `latency`: until the host sees a message that begins now.
+    /// Advances all connections. `latency` is the delay until the host receives a message started
+    /// now.
     pub fn work(
         &mut self,
         id: usize,
@@ -169,7 +170,7 @@ impl Node {
         Connection::Closing(now + CLOSING)
     }
 
-    /// The next report, if anything has changed or it is time.
+    /// Returns the next report if anything changed or a heartbeat is due.
     pub fn report(&mut self, limit: &v1::SharedLimit, now: Instant) -> Option<v1::ShareReport> {
         let flow = |tenant: &str| v1::FlowDemand {
             tenant: tenant.into(),

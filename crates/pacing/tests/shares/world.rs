@@ -1,4 +1,4 @@
-//! Nodes, their streams, the allocators and a provider on one clock.
+//! Simulates nodes, their streams, allocators and a provider on one clock.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ pub struct Provider {
     pub peak_connections: u32,
     pub messages: Vec<Message>,
     pub refusals: usize,
-    /// Size, what it gains a second, and what it has.
+    /// Token bucket: capacity, refill per second and current tokens.
     bucket: Option<(f64, f64, f64)>,
     filled: Option<Instant>,
 }
@@ -77,7 +77,7 @@ impl Provider {
     }
 }
 
-/// One node's stream. Nothing overtakes on it.
+/// One node's stream to an allocator. Preserves message order.
 #[derive(Default)]
 struct Stream {
     id: u64,
@@ -85,21 +85,22 @@ struct Stream {
     leader: usize,
     reports: VecDeque<(Instant, v1::ShareReport)>,
     answers: VecDeque<(Instant, v1::ShareAnswer)>,
-    /// The network drops everything until then; then the node connects anew.
+    /// The network drops all messages until this time, after which the node reconnects.
     cut_until: Option<Instant>,
 }
 
 pub struct Simulation {
     pub now: Instant,
     pub step: Duration,
-    /// Of the network, and of a message on its way to the host, ms.
+    /// Maximum network delay, and maximum message latency to the host, in ms.
     pub delay_max: u64,
     pub is_confirmed: bool,
     pub nodes: Vec<Node>,
     pub provider: Provider,
     limit: v1::SharedLimit,
     streams: Vec<Stream>,
-    /// All that ever led, each with its next wake and when its last confirmation ends.
+    /// All current and former leaders, each with its next wake-up and the expiry of its last quorum
+    /// confirmation.
     leaders: Vec<(Allocator, Option<Instant>, Option<Instant>)>,
     last_stream: u64,
     rng: StdRng,
@@ -142,7 +143,8 @@ impl Simulation {
         };
     }
 
-    /// The old leader does not know that it is deposed, and about half of the nodes stay with it until it ends their streams.
+    /// Elects a new leader. The old one does not know it was deposed, and about half of the nodes
+    /// stay with it until it closes their streams.
     pub fn replace_leader(&mut self) {
         let (_, _, confirmed_until) = self.leaders.last_mut().expect("one leads");
         *confirmed_until = Some(self.now + CONFIRMED_FOR);

@@ -25,7 +25,7 @@ fn an_account_sends_as_its_own_addresses_only() {
             answer
         );
     }
-    // Networks count for nothing after a login, and go on without one.
+    // Network permissions apply only to clients that are not logged in.
     let mut inside = from(Some("10.1.2.3"));
     let foreign = path("bob@news.example");
     assert_eq!(sender(&catalog, &inside, &foreign), Ok(()));
@@ -61,7 +61,7 @@ fn header_authors_must_belong_to_account() {
     ] {
         assert!(answer(&client, none).starts_with("550 5.7.1 the "));
     }
-    // Nobody asks who did not log in.
+    // Authors are not checked without a login.
     assert_eq!(answer(&from(None), "From: ceo@bank.example\r\n"), "yes");
 }
 

@@ -1,8 +1,8 @@
-//! Whose mail may go before other mail.
+//! Tests for who may raise a message's priority.
 
 use super::*;
 
-/// What a message from shop.example to these domains gets.
+/// Returns the effective priority of a message from shop.example to these domains.
 fn granted(catalog: &Catalog, client: &Client, requested: i8, to: &[&str]) -> i8 {
     let admit = |to: &&str| rcpt(catalog, client, Some("shop.example"), to).unwrap();
     let admissions: Vec<Admission> = to.iter().map(admit).collect();

@@ -1,8 +1,8 @@
-//! Who may relay what without a login.
+//! Tests for relaying without a login.
 
 use super::*;
 
-/// Answers each (client, sender, recipient) of one transaction after the other.
+/// Evaluates the recipients of one transaction in order and returns each result.
 fn transaction(client: &str, sender: Option<&str>, recipients: &[&str]) -> Vec<String> {
     let (catalog, client) = (catalog(), from(Some(client)));
     let mut admitted = None;
@@ -34,7 +34,7 @@ fn transaction(client: &str, sender: Option<&str>, recipients: &[&str]) -> Vec<S
 fn the_relay_decision() {
     let (inside, outside) = ("10.1.2.3", "192.0.2.1");
     for (client, sender, recipient, answer) in [
-        // (1) inbound, whoever sends
+        // (1) inbound domain, any sender
         (
             outside,
             Some("else.example"),
@@ -48,7 +48,7 @@ fn the_relay_decision() {
             "bank.example",
             "team-b/default",
         ),
-        // (2) a principal in its sender domain
+        // (2) permitted network sending from its own domain
         (
             inside,
             Some("shop.example"),
@@ -69,7 +69,7 @@ fn the_relay_decision() {
             "else.example",
             "team-a/default",
         ),
-        // (3) nobody's
+        // (3) relaying denied
         (inside, Some("else.example"), "else.example", "550 5.7.1"),
         (inside, Some("bank.example"), "else.example", "550 5.7.1"),
         (
@@ -108,7 +108,7 @@ fn inbound_mail_has_principal_only_from_own_tenant() {
         (inside, "shop.example", "shop.example", Some(true)),
         (inside, "shop.example", "else.example", Some(true)),
         (outside, "shop.example", "shop.example", Some(false)),
-        // Of another tenant.
+        // The recipient belongs to another tenant.
         (inside, "shop.example", "bank.example", Some(false)),
         (inside, "else.example", "shop.example", Some(false)),
         // Hidden behind a load balancer's address.

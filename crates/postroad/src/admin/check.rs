@@ -1,4 +1,4 @@
-//! `postroad check`: what a directory of resources means, before a node uses it.
+//! `postroad check`: validates and summarizes a resource directory before nodes use it.
 
 mod filters;
 mod logins;
@@ -18,11 +18,11 @@ use crate::failure::Failure;
 use crate::secret_files::Secrets;
 use crate::settings::{Check, Output};
 
-/// Reads, compiles, and says what it would do.
+/// Compiles the directory and prints a summary with warnings.
 pub fn run(settings: Check) -> Result<(), Failure> {
     let (mut compiled, mut notes) =
         crate::resource_dir::compile_dir(&settings.files).map_err(Failure::failed)?;
-    // Whatever the salt is, nobody logs in here.
+    // The salt is irrelevant, because no logins are verified here.
     notes.extend(
         Secrets::new(&settings.files, b"")
             .read(&mut compiled)
@@ -43,13 +43,13 @@ pub fn run(settings: Check) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A key that signs, and what the DNS must say of it.
+/// A DKIM signing key with the public key that its DNS record must contain.
 struct SigningKeyInfo<'a> {
     key: &'a KeyFile,
     public: PublicKey,
 }
 
-/// The keys that sign, and what is allowed and hardly meant.
+/// Returns the signing keys, and warnings about settings that are valid but probably unintended.
 fn collect_keys_and_warnings<'a>(
     dir: &Path,
     compiled: &'a Compiled,
@@ -82,7 +82,8 @@ fn collect_keys_and_warnings<'a>(
     (signing, warnings)
 }
 
-/// Names that are declared and do not count, because no other server can know them.
+/// Returns warnings for configured host names that are ignored because they are not publicly
+/// resolvable.
 fn unqualified_name_warnings(catalog: &Catalog) -> Vec<String> {
     let cluster = HostnameCandidates {
         cluster: catalog.hostname(),
@@ -114,7 +115,7 @@ fn unqualified_name_warnings(catalog: &Catalog) -> Vec<String> {
 mod tests {
     use super::*;
 
-    /// The one that the README begins with refused the mail to Postmaster.
+    /// The README's example must cause no warnings, and must accept mail to Postmaster.
     #[test]
     fn example_config_has_no_warnings() {
         let example = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/examples/relay");
@@ -126,7 +127,7 @@ mod tests {
         let catalog = compiled.catalog();
         let edge = catalog.edge().unwrap();
         assert_eq!(edge.postmaster.as_deref(), Some("postmaster@example.com"));
-        // Whom it goes to is taken from anybody.
+        // The postmaster's domain accepts mail from anyone.
         assert!(catalog.inbound("example.com").is_some());
         let nothing = Compiled::default();
         assert_eq!(

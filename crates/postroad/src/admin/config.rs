@@ -1,4 +1,4 @@
-//! `postroad apply`, `get` and `config status`: what is declared in the queue, written and looked at.
+//! `postroad apply`, `get` and `config status`: write and inspect the config stored in the queue.
 
 use std::time::{Duration, Instant};
 
@@ -13,13 +13,14 @@ use super::{connect, print_json, prune, removal, sealed};
 use crate::failure::Failure;
 use crate::settings::{Apply, ConfigCommand, ConfigStatus, Output, Prune};
 
-/// Between two looks at who has it.
+/// Interval between polls for the nodes' acknowledgements.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// `postroad apply`.
+/// Runs `postroad apply`.
 ///
 /// # Errors
-/// Code 1 when it is refused, or not in effect everywhere in time; 3 when nobody answers.
+/// Exit code 1 if the config is rejected or not applied by all nodes in time, 3 if the queue is
+/// unreachable.
 pub async fn apply(settings: Apply) -> Result<(), Failure> {
     let (mut compiled, notes) =
         crate::resource_dir::compile_dir(&settings.files).map_err(Failure::failed)?;
@@ -86,7 +87,7 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
     if settings.wait == 0 {
         return Ok(());
     }
-    // What is wrong with a node's own directory does not concern what was applied.
+    // Errors in a node's own directory are unrelated to the applied config.
     for node in &mut view.nodes {
         for rejected in node.rejected.iter().filter(|one| is_directory(one)) {
             eprintln!("postroad: warning: {}", rejection(node, rejected));
@@ -107,7 +108,8 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Who has it, as soon as all have, or when the time is over.
+/// Waits until all nodes have acknowledged `revision` or `wait` has elapsed, and returns their
+/// status.
 async fn wait_for_revision(
     client: &QueueClient,
     revision: u64,
@@ -124,12 +126,12 @@ async fn wait_for_revision(
     }
 }
 
-/// It goes by what is declared in the queue.
+/// Returns whether the node uses the config stored in the queue.
 fn uses_queue_config(node: &ConfigNode) -> bool {
     node.files.is_empty()
 }
 
-/// `2 edge, 1 delivery and 3 queue node(s)`.
+/// Formats node counts, like `2 edge, 1 delivery and 3 queue node(s)`.
 fn format_node_counts(view: &ConfigView) -> String {
     let nodes = || view.nodes.iter().filter(|node| uses_queue_config(node));
     let count = |role: &str| nodes().filter(|node| node.role == role).count();
@@ -141,7 +143,7 @@ fn format_node_counts(view: &ConfigView) -> String {
     )
 }
 
-/// An error when a node has not this revision, or rejects some of it.
+/// Fails if a node has not acknowledged `revision` or rejects part of it.
 fn check_acknowledged(view: &ConfigView, revision: u64) -> Result<(), Failure> {
     let mut faults = Vec::new();
     for node in &view.nodes {
@@ -170,7 +172,7 @@ pub(super) fn rejection(node: &ConfigNode, rejected: &RejectedDocument) -> Strin
     format!("{} cannot use {key}: {text}", title(node))
 }
 
-/// Nodes that go by a directory of their own, and not by what is declared in the queue.
+/// Warns about nodes that read their own directory and ignore the config stored in the queue.
 pub(super) fn warn_about_local_config(view: &ConfigView) {
     for node in view.nodes.iter().filter(|node| !node.files.is_empty()) {
         eprintln!(
@@ -208,10 +210,11 @@ pub(super) fn to_wire(document: &Document) -> ConfigDocument {
     }
 }
 
-/// `postroad config status`.
+/// Runs `postroad config status`.
 ///
 /// # Errors
-/// Code 1 when a node has not the newest revision, or rejects some of it; 3 when nobody answers.
+/// Exit code 1 if a node lacks the newest revision or rejects part of it, 3 if the queue is
+/// unreachable.
 pub async fn run(command: ConfigCommand) -> Result<(), Failure> {
     let ConfigCommand::Status(settings) = command;
     status(settings).await
@@ -289,7 +292,7 @@ fn nodes_json(view: &ConfigView, revision: u64) -> Vec<Value> {
     nodes.collect()
 }
 
-/// So that whoever has only these can tell whether it is the same.
+/// Formats the first six bytes of a hash in hexadecimal, for comparing documents.
 pub(super) fn short_hash(hash: &[u8]) -> String {
     hash.iter().take(6).map(|b| format!("{b:02x}")).collect()
 }

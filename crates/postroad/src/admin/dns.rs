@@ -1,7 +1,9 @@
-//! `kubectl postroad dns DOMAIN`: the records that a domain needs, in the forms in which servers and web pages want them.
+//! `kubectl postroad dns DOMAIN`: prints a domain's required DNS records, for zone files and for
+//! providers' web forms.
 //!
-//! The RelayDomain is asked for with the kubectl that is in PATH, which has called us as its plugin: it knows the cluster, the
-//! context and how to sign in, and a client of our own for this one question would double the program's dependencies.
+//! The RelayDomain is fetched with the kubectl in `PATH`, which invoked this plugin and already
+//! knows the cluster, context and credentials. A built-in Kubernetes client would double the
+//! program's dependencies.
 
 use std::process::{Output, Stdio};
 
@@ -11,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use crate::failure::Failure;
 use crate::settings;
 
-/// Octets of one string of a TXT record; what is longer has to be split in a zone file.
+/// Maximum bytes in one string of a TXT record. Longer values must be split in a zone file.
 const STRING_BYTES_MAX: usize = 255;
 
-/// A list of RelayDomains as kubectl gives it.
+/// A list of RelayDomains as returned by kubectl.
 #[derive(Debug, Deserialize)]
 struct List {
     items: Vec<Item>,
@@ -34,10 +36,10 @@ struct Metadata {
     name: String,
 }
 
-/// Prints them.
+/// Prints the domain's DNS records.
 ///
 /// # Errors
-/// Code 3 without an answer of kubectl, 1 when there is no such RelayDomain.
+/// Exit code 3 if kubectl fails, 1 if there is no such RelayDomain.
 pub async fn run(settings: settings::DomainRecords) -> Result<(), Failure> {
     let place = match &settings.namespace {
         Some(namespace) => vec!["--namespace", namespace],
@@ -93,7 +95,7 @@ fn read(output: &Output, all_namespaces: bool) -> Result<Vec<Item>, Failure> {
     Ok(list.items)
 }
 
-/// A record for programs: the text joined, and split as a zone file wants it.
+/// A record for JSON output, with its text both whole and split for a zone file.
 #[derive(Serialize)]
 struct Shown<'a> {
     #[serde(flatten)]

@@ -1,4 +1,4 @@
-//! `postroad get`: the documents, as they were declared.
+//! `postroad get`: lists the config documents stored in the queue.
 
 mod meaning;
 
@@ -30,14 +30,15 @@ const DOCUMENT_KINDS: [&str; 9] = [
     "EventSink",
     CA_BUNDLE,
 ];
-/// What smart hosts are logged in to with. No resource is called so: it is made of a Secret.
+/// The document kind for smart host credentials. It is derived from a Secret, not from a resource
+/// of this name.
 const CREDENTIAL: &str = "Credential";
-/// Certificates that are trusted for next hops. They are made of a Secret too.
+/// The document kind for CA certificates trusted for next hops. Also derived from a Secret.
 const CA_BUNDLE: &str = "CaBundle";
-/// All documents are there within this, or nobody leads.
+/// Timeout for receiving all documents. Exceeding it means that the control group has no leader.
 const WAIT: Duration = Duration::from_secs(15);
 
-/// The kind that a person means, as documents name it.
+/// Resolves a user-supplied kind name to its canonical document kind.
 fn kind(text: &str) -> Result<&'static str, Failure> {
     let singular = text.strip_suffix(['s', 'S']).unwrap_or(text);
     for kind in [CREDENTIAL, CA_BUNDLE] {
@@ -63,7 +64,7 @@ fn kind(text: &str) -> Result<&'static str, Failure> {
 /// Lists documents, or shows one.
 ///
 /// # Errors
-/// Code 1 when there is none of that name, 2 when there is no such kind, 3 when nobody answers.
+/// Exit code 1 if no document has that name, 2 for an unknown kind, 3 if the queue is unreachable.
 pub async fn run(settings: Get) -> Result<(), Failure> {
     let kind = settings.kind.as_deref().map(kind).transpose()?;
     let client = connect(&settings.connection)?;
@@ -141,7 +142,7 @@ pub async fn read_bodies(client: &QueueClient) -> Result<BTreeMap<String, Bytes>
     Ok(documents.map(|one| (one.key, one.body)).collect())
 }
 
-/// An empty table alone would leave a person with the question why mail is relayed nevertheless, or why not.
+/// Explains an empty listing: either nodes read their own directories, or nothing is configured.
 fn explain_empty_config(view: &ConfigView) {
     let mut files: Vec<&str> = view.nodes.iter().map(|node| node.files.as_str()).collect();
     files.retain(|files| !files.is_empty());

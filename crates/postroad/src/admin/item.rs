@@ -1,4 +1,4 @@
-//! What is said of an item, to people and to programs.
+//! Formats a queue item as a table row or JSON.
 
 use std::collections::HashMap;
 
@@ -13,10 +13,10 @@ pub const HEADING: [&str; 10] = [
     "MESSAGE", "ITEM", "STATE", "DUE", "AGE", "TRIES", "SIZE", "FROM", "TO", "REASON",
 ];
 
-/// Letters of a reason in a table: a line stays readable, and `-o json` and `queue show` have all of it.
+/// Maximum characters of a reason in a table. `-o json` and `queue show` print the full text.
 const REASON_CHARS_MAX: usize = 120;
 
-/// A line of a table.
+/// Returns the item's table row.
 pub fn row(item: &ItemSummary, now: u64) -> Vec<String> {
     let due = match item.state.as_str() {
         "Waiting" => from_now(due_ms(item), now),
@@ -36,9 +36,10 @@ pub fn row(item: &ItemSummary, now: u64) -> Vec<String> {
     ]
 }
 
-/// For programs.
+/// Returns the item as JSON.
 pub fn json(item: &ItemSummary) -> Value {
-    // What the queue says comes first: a deferral's text is the same whoever has the item now.
+    // Prefer the queue's stored reason, so that a deferral's text does not depend on which node
+    // holds the item.
     let reason = match item.reason.as_str() {
         stored if !stored.is_empty() && item.limit.is_empty() => stored.to_owned(),
         _ => reason(item),
@@ -52,18 +53,20 @@ pub fn json(item: &ItemSummary) -> Value {
     })
 }
 
-/// When an item is tried next: not before a pause of its hosts ends.
+/// Returns the time of the item's next attempt, which is no earlier than the end of any backoff
+/// from its hosts.
 pub fn due_ms(item: &ItemSummary) -> u64 {
     item.due_ms.max(item.paused_until_ms)
 }
 
-/// Attempts that are known of: those in which a host was offered the message, and those since in which no host took a session.
+/// Returns the number of known attempts: those that offered the message to a host, plus later ones
+/// in which no host accepted a session.
 pub fn tries(item: &ItemSummary) -> u32 {
     item.attempts.saturating_add(item.unreached)
 }
 
-/// Gives untried items the limit of the mail ahead of them. The queue knows a limit only for items
-/// that a delivery node has or has parked.
+/// Copies the rate limit to untried items on the same route. The queue knows the limit only for
+/// items that a delivery node holds or has parked.
 pub fn propagate_limits(items: &mut [ItemSummary]) {
     let route = |item: &ItemSummary| {
         let sender_domain = item.return_path.rsplit_once('@').unwrap_or_default().1;
@@ -86,7 +89,7 @@ pub fn propagate_limits(items: &mut [ItemSummary]) {
     }
 }
 
-/// Why an item is where it is. Never empty.
+/// Explains the item's current state. Never empty.
 pub fn reason(item: &ItemSummary) -> String {
     match (item.state.as_str(), item.reason.as_str()) {
         ("Waiting", "") if !item.limit.is_empty() => format!("{WAITING_FOR_LIMIT}{}", item.limit),
@@ -103,7 +106,7 @@ pub fn reason(item: &ItemSummary) -> String {
                 before => format!("being delivered by {node}; before: {before}"),
             }
         }
-        // What the state machine writes when nobody says what became of attempts.
+        // The state machine writes this reason when attempts repeatedly end without a result.
         ("Held", "lost attempts") => {
             "held by the queue: several delivery nodes in a row ended while they had it".into()
         }
@@ -121,7 +124,7 @@ fn recipients(item: &ItemSummary) -> usize {
     item.recipients.len().max(item.recipient_count as usize)
 }
 
-/// The first recipient, and how many there are beside it.
+/// Formats the first recipient and the number of others.
 pub fn to(item: &ItemSummary) -> String {
     match (item.recipients.first(), recipients(item)) {
         (None, _) => plain(&item.destination),
@@ -141,7 +144,7 @@ pub fn number_of(item: Option<&ItemRef>) -> String {
     item.map_or_else(|| "?".into(), |item| item.number.to_string())
 }
 
-/// The return path.
+/// Formats the return path, with `<>` for the null sender.
 pub fn sender(return_path: &str) -> String {
     match return_path {
         "" => "<>".into(),
@@ -182,7 +185,8 @@ mod tests {
         assert_eq!(json(&item("Waiting", ""))["reason"], "not tried yet");
     }
 
-    /// It said "not tried yet", due some minutes ago.
+    /// A paused item must show the pause and its end, rather than "not tried yet" with a past due
+    /// time.
     #[test]
     fn paused_item_shows_reason_and_end_of_pause() {
         let paused = ItemSummary {
@@ -202,7 +206,7 @@ mod tests {
         );
     }
 
-    /// A reply of half a kilobyte made each line of the table as long; programs want all of it.
+    /// A long reply must not widen every table row, but JSON must contain all of it.
     #[test]
     fn long_reason_is_truncated_in_table_but_not_in_json() {
         let long = "535 5.7.8 the smart host refuses the login ".repeat(12);

@@ -1,4 +1,4 @@
-//! DKIM keys of a person's own, beside the resources: `secrets/NAME/private.key`.
+//! User-supplied DKIM keys in a resource directory: `secrets/NAME/private.key`.
 
 use std::path::Path;
 
@@ -14,13 +14,13 @@ use crate::first_start;
 use crate::secret_files::SECRETS;
 use crate::settings::Apply;
 
-/// The file of a Secret that holds the key.
+/// Name of the key file within a Secret's directory.
 pub const KEY_FILE: &str = "private.key";
 
-/// The key in a file, with its public half.
+/// Reads a DKIM private key and derives its public key.
 ///
 /// # Errors
-/// It cannot be read, or DKIM cannot sign with it.
+/// The file is unreadable, or the key is unsuitable for DKIM.
 pub fn read(dir: &Path, key: &KeyFile) -> Result<(PrivateKey, PublicKey), FileError> {
     let path = dir.join(SECRETS).join(&key.secret_name).join(KEY_FILE);
     let private = keys::read_private_key(&path)?;
@@ -30,10 +30,10 @@ pub fn read(dir: &Path, key: &KeyFile) -> Result<(PrivateKey, PublicKey), FileEr
     }
 }
 
-/// Keys that seal others on their way to delivery nodes.
+/// Loads the sealing keys, which encrypt secrets for delivery nodes.
 ///
 /// # Errors
-/// Code 1 when there are none.
+/// Exit code 1 if there are none.
 pub fn sealing_keys(settings: &Apply) -> Result<SealingKeys, Failure> {
     let of_up = || first_start::seal_dir(super::data_dir(&settings.connection));
     let dir = settings.seal.clone().unwrap_or_else(of_up);
@@ -49,10 +49,10 @@ pub fn sealing_keys(settings: &Apply) -> Result<SealingKeys, Failure> {
     }
 }
 
-/// What seals, and the cluster that it is bound to.
+/// Returns the newest sealing key and the cluster id that sealed data is bound to.
 ///
 /// # Errors
-/// Code 1: there is no sealing key, or the cluster's id is none.
+/// Exit code 1 if there is no sealing key or the cluster id is invalid.
 pub fn sealing<'a>(
     sealing: &'a SealingKeys,
     cluster_id: &'a [u8],
@@ -64,10 +64,10 @@ pub fn sealing<'a>(
     Ok((newest, cluster_id))
 }
 
-/// The documents of all keys, sealed for delivery nodes.
+/// Returns a document for each DKIM key, sealed for delivery nodes.
 ///
 /// # Errors
-/// Code 1: files that cannot be used, each with its fault.
+/// Exit code 1, listing each unusable file and its problem.
 pub fn seal(
     dir: &Path,
     all: &[KeyFile],
@@ -77,7 +77,7 @@ pub fn seal(
     let (newest, cluster_id) = sealing(sealing_keys, cluster_id)?;
     let (mut documents, mut faults) = (Vec::new(), Vec::new());
     for key in all {
-        // All nodes would refuse what delivery cannot use.
+        // Validate here, because all nodes would reject a key that delivery cannot use.
         let (private, public) = match read(dir, key) {
             Ok(read) => read,
             Err(error) => {

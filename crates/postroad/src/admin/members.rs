@@ -1,5 +1,5 @@
-//! `postroad members list|add|remove|move-leaders` and `postroad queue groups`: the nodes of the queue, and where its groups
-//! are.
+//! `postroad members list|add|remove|move-leaders` and `postroad queue groups`: queue membership
+//! and Raft group placement.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{self, MembersCommand, Output};
 
-/// Between two looks at a node that leaves.
+/// Interval between polls while a node is being removed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Asks or acts.
+/// Runs a `postroad members` subcommand.
 pub async fn run(command: MembersCommand) -> Result<(), Failure> {
     match command {
         MembersCommand::List(settings) => list(settings).await,
@@ -137,10 +137,10 @@ async fn remove(settings: settings::MembersRemove) -> Result<(), Failure> {
     }
 }
 
-/// `postroad queue groups`.
+/// Runs `postroad queue groups`.
 ///
 /// # Errors
-/// Code 1 when a group has no leader.
+/// Exit code 1 if a group has no leader.
 pub async fn groups(settings: settings::MembersList) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
     let found = client.admin().members().await?;

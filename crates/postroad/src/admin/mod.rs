@@ -1,5 +1,5 @@
-//! The administration commands: each a question to the queue or to a file, an answer for people or for programs, and an
-//! exit code that means something (0 done, 1 failed, 2 misused, 3 not reached).
+//! The administration commands. Each queries the queue or a file and prints text or JSON. Exit
+//! codes: 0 success, 1 failure, 2 usage error, 3 unreachable.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -50,8 +50,8 @@ pub mod table;
 pub mod upgrade;
 pub mod why;
 
-/// The data directory that the flags mean. That of a running `dev` counts only if no other queue
-/// is named.
+/// Returns the data directory selected by the flags. A running `dev`'s directory is used only if no
+/// other queue is specified.
 fn data_dir(flags: &Connection) -> &Path {
     if flags.queue.is_empty() && kubectl::client().is_none() {
         first_start::find(&flags.data)
@@ -60,7 +60,8 @@ fn data_dir(flags: &Connection) -> &Path {
     }
 }
 
-/// A client of the queue behind the operator's gateway, of the one that the flags name, or of the `up` in the data directory.
+/// Returns a queue client: through the operator's gateway, to the queue given by the flags, or to
+/// the `up` in the data directory.
 pub fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
     if let Some(client) = kubectl::client() {
         return Ok(client);
@@ -97,19 +98,21 @@ pub fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
     }))
 }
 
-/// Data directories and keys are their owner's alone, and commands are typed by somebody else.
+/// Fails with advice if permission to read `file` is denied. Data directories and keys are private
+/// to their owner, but commands are often run by another user.
 fn ensure_readable(file: &Path) -> Result<(), Failure> {
     match File::open(file) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             Err(permission_denied_error(file))
         }
-        // Other faults are named by who reads.
+        // Other errors are reported when the file is read.
         _ => Ok(()),
     }
 }
 
 fn permission_denied_error(file: &Path) -> Failure {
-    // What lies in a closed directory has an owner whom nobody else sees.
+    // A file in an inaccessible directory cannot be inspected, so use the owner of the nearest
+    // visible ancestor.
     let mut seen = file.ancestors().filter_map(|path| path.metadata().ok());
     let owner = seen.next().map_or(0, |found| found.uid());
     Failure::Failed(format!(
@@ -118,17 +121,18 @@ fn permission_denied_error(file: &Path) -> Failure {
     ))
 }
 
-/// One JSON document on standard output.
+/// Prints one JSON document to standard output.
 pub fn print_json(value: &serde_json::Value) {
     println!("{value:#}");
 }
 
-/// Who is recorded as having acted. The operator's gateway replaces it with the authenticated user.
+/// Returns the user name recorded for admin actions. The operator's gateway replaces it with the
+/// authenticated user.
 pub fn actor() -> String {
     std::env::var("USER").unwrap_or_else(|_| "admin".into())
 }
 
-/// Milliseconds since 1970 now, by this machine's clock.
+/// Returns the local time in milliseconds since the Unix epoch.
 pub fn now_ms() -> u64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
@@ -143,7 +147,7 @@ mod tests {
     fn permission_error_names_the_file_owner() {
         let dir = tempfile::tempdir().unwrap();
         let owner = dir.path().metadata().unwrap().uid();
-        // As in a directory that only its owner may look into.
+        // Simulates a directory that only its owner may read.
         let message = permission_denied_error(&dir.path().join("up.json")).to_string();
         assert!(message.contains("up.json: it is for the user"), "{message}");
         assert!(

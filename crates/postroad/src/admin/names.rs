@@ -8,11 +8,12 @@ use resource::pacing::Pacing;
 
 use super::table::plain;
 
-/// A warning delays a command by at most this. The queue waits two seconds for a silent node.
+/// Maximum delay that a warning adds to a command. The queue waits two seconds for an unresponsive
+/// node.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Edits by which a name may differ from the one that was meant: two swapped letters count as two.
+/// Maximum edit distance for a spelling suggestion. Two swapped letters count as two edits.
 const EDIT_DISTANCE_MAX: usize = 2;
-/// Known names that a warning lists: more than there are built-in providers.
+/// Maximum known names listed in a warning. Exceeds the number of built-in providers.
 const LISTED_MAX: usize = 30;
 /// Classes of the relay's own mail, which no resource has to name.
 const BUILT_IN_CLASSES: [&str; 2] = ["default", "feedback"];
@@ -24,7 +25,7 @@ pub struct Selection<'a> {
     pub classes: &'a [String],
     /// A recipient domain.
     pub destination: Option<&'a str>,
-    /// What a pause takes: a provider, a next hop or a recipient domain.
+    /// The target of a pause: a provider, a next hop or a recipient domain.
     pub provider: Option<&'a str>,
 }
 
@@ -45,8 +46,9 @@ pub async fn warn(client: &QueueClient, selection: Selection<'_>) {
     }
 }
 
-/// Asks the delivery nodes, which have the configuration even where it comes from files. `None` if
-/// none answers, they are too old, or the caller is limited to one tenant.
+/// Fetches the known names from the delivery nodes, which have the config even if it comes from
+/// files. Returns `None` if no node responds, the nodes are too old, or the caller is limited to
+/// one tenant.
 async fn known(client: &QueueClient, tenant: Option<&str>) -> Option<KnownNames> {
     let request = WhyRequest {
         tenant: tenant.unwrap_or_default().to_owned(),
@@ -57,8 +59,8 @@ async fn known(client: &QueueClient, tenant: Option<&str>) -> Option<KnownNames>
     answer.ok()?.ok()?.names
 }
 
-/// The tenants that have a RelayDomain, which the queue knows also without a delivery node. `None`
-/// if it does not say.
+/// Returns the tenants that have a RelayDomain, which the queue knows even without a delivery node.
+/// Returns `None` if the queue reports none.
 pub async fn tenants(client: &QueueClient) -> Option<Vec<String>> {
     let view = tokio::time::timeout(TIMEOUT, client.config().writers_and_nodes()).await;
     Some(view.ok()?.ok()?.tenants).filter(|tenants| !tenants.is_empty())

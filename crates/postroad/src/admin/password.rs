@@ -1,4 +1,4 @@
-//! Passwords: made by chance, or typed by people.
+//! Generates passwords and reads them from the user.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -11,30 +11,30 @@ use sasl::Secret;
 use crate::failure::Failure;
 use crate::secret_files::{PASSWORD_BYTES_MAX, one_line};
 
-/// Letters and digits that nobody takes for others, also on paper.
+/// Letters and digits that cannot be confused with each other, even on paper.
 const ALPHABET: &[u8] = b"abcdefghijkmnopqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
-/// Letters of a password: 24 of 57 kinds are 139 bits.
+/// Password length. 24 characters from an alphabet of 57 give 139 bits.
 const LENGTH: usize = 24;
-/// Where a password stands that is for one command.
+/// The environment variable that supplies a password for one command.
 const PASSWORD_ENV_VAR: &str = "POSTROAD_PASSWORD";
-/// The terminal, also when standard input is something else.
+/// The controlling terminal, available even if standard input is redirected.
 const TERMINAL: &str = "/dev/tty";
 /// The longest line that a Linux terminal delivers, in bytes. One read returns all of it.
 const LINE_BYTES_MAX: usize = 4096;
 
-/// A new one. Nobody can guess it, so what is kept of it gives nothing away.
+/// Generates a random password. It cannot be guessed, so its stored verifier reveals nothing.
 pub fn generate() -> Secret {
     let letter = |_| char::from(ALPHABET[rand::random_range(0..ALPHABET.len())]);
     (0..LENGTH).map(letter).collect::<String>().into()
 }
 
-/// The one on standard input.
+/// Reads a password from standard input.
 ///
 /// # Errors
-/// There is none, or it is no password.
+/// The password is missing or invalid.
 pub fn from_stdin() -> Result<Secret, Failure> {
     let mut bytes = Vec::new();
-    // One octet more shows that it is too long.
+    // Read past the limit to detect an overlong password.
     let read = io::stdin()
         .take(PASSWORD_BYTES_MAX as u64 + 4)
         .read_to_end(&mut bytes);
@@ -46,10 +46,10 @@ pub fn from_stdin() -> Result<Secret, Failure> {
     Ok(line.into())
 }
 
-/// With what `send` logs in: out of a file, the environment, or a person's head.
+/// Returns the login password for `send`, from a file, the environment or a prompt.
 ///
 /// # Errors
-/// There is none.
+/// No password is available.
 pub fn for_login(username: &str, file: Option<&Path>) -> Result<Secret, Failure> {
     if let Some(path) = file {
         let text = keys::read_text(path).map_err(Failure::failed)?;
@@ -69,7 +69,7 @@ pub fn for_login(username: &str, file: Option<&Path>) -> Result<Secret, Failure>
     }
 }
 
-/// Asks, and shows nothing of what is typed.
+/// Prompts for a password with echo disabled.
 pub fn from_terminal(username: &str) -> io::Result<Secret> {
     let mut terminal = File::options().read(true).write(true).open(TERMINAL)?;
     let before = tcgetattr(&terminal)?;

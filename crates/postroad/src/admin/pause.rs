@@ -17,7 +17,7 @@ const EXPIRY_NOTE: &str = "Paused mail is still accepted, and it still expires (
 /// Pauses mail, or lists the pauses.
 ///
 /// # Errors
-/// Code 2 for `--for` or `--reason` without a selection.
+/// Exit code 2 for `--for` or `--reason` without a selection.
 pub async fn pause(settings: Pause) -> Result<(), Failure> {
     let mut chosen = chosen(&settings.selector);
     match &mut chosen {
@@ -54,7 +54,7 @@ pub async fn pause(settings: Pause) -> Result<(), Failure> {
 /// Ends a pause.
 ///
 /// # Errors
-/// Code 2 without a selection.
+/// Exit code 2 without a selection.
 pub async fn resume(settings: Resume) -> Result<(), Failure> {
     let pause = chosen(&settings.selector).ok_or_else(|| {
         Failure::usage(
@@ -74,7 +74,7 @@ pub async fn resume(settings: Resume) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `None` if nothing is selected.
+/// Builds the pause for a selector. Returns `None` if the selector is empty.
 pub fn chosen(selector: &Selector) -> Option<ManualPause> {
     let pause = ManualPause {
         provider: selector.provider.clone().unwrap_or_default(),
@@ -86,12 +86,12 @@ pub fn chosen(selector: &Selector) -> Option<ManualPause> {
     (key(&pause) != ["", "", ""]).then_some(pause)
 }
 
-/// What tells one pause from another.
+/// Returns the fields that identify a pause.
 fn key(pause: &ManualPause) -> [&str; 3] {
     [&pause.provider, &pause.tenant, &pause.class].map(String::as_str)
 }
 
-/// Sends the request, and turns a refusal into an error.
+/// Sends the request and converts a rejection into an error.
 pub async fn request_pause(
     client: &QueueClient,
     request: PauseRequest,
@@ -103,7 +103,7 @@ pub async fn request_pause(
     }
 }
 
-/// `mail to gmail of tenant shop in class bulk`.
+/// Describes the paused mail, like `mail to gmail of tenant shop in class bulk`.
 fn mail(pause: &ManualPause) -> String {
     let mut text = "mail".to_owned();
     for (words, name) in ["to", "of tenant", "in class"].into_iter().zip(key(pause)) {

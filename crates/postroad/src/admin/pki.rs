@@ -5,7 +5,7 @@ use proto::{Role, pki};
 use crate::failure::Failure;
 use crate::settings::PkiCommand;
 
-/// Makes what was asked for and says what.
+/// Creates a CA or issues a certificate, and prints the result.
 pub fn run(command: PkiCommand) -> Result<(), Failure> {
     match command {
         PkiCommand::Init { cluster, out } => {

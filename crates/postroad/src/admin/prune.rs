@@ -1,6 +1,9 @@
-//! What `apply --prune` writes: everything that is declared, and deletions of what this writer declared before. Domains that are declared
-//! no more are retired first: nothing is accepted on their terms, and mail that waits keeps its route and its signature. Those that no mail
-//! needs are deleted as soon as every node knows; the others by the next `apply --prune`.
+//! Computes the changes of `apply --prune`: upserts of all declared documents, and deletions of
+//! this writer's documents that are no longer declared.
+//!
+//! Removed domains are retired first: they accept no new mail, but queued mail keeps its route and
+//! signature. Retired domains that no mail needs are deleted once every node has acknowledged the
+//! change; the rest by the next `apply --prune`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -16,17 +19,18 @@ use resource::{
 use super::config::{failure, to_wire};
 use crate::failure::Failure;
 
-/// All documents are there within this, or nobody leads.
+/// Timeout for receiving all documents. Exceeding it means that the control group has no leader.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// Nodes that are there know a change within this. Where one does not, domains stay retired until the next time.
+/// Timeout for all nodes to acknowledge a change. On timeout, domains stay retired until the next
+/// prune.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Between two looks at who knows it.
+/// Interval between polls for acknowledgements.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Keys of the documents of this writer that [`put`] would take away.
+/// Returns the keys of this writer's documents that [`put`] would remove.
 ///
 /// # Errors
-/// Code 3 when nobody answers.
+/// Exit code 3 if the queue is unreachable.
 pub async fn gone(
     client: &QueueClient,
     writer: &str,
@@ -43,10 +47,11 @@ pub async fn gone(
     Ok(keys.filter(|key| !before.contains(key)).collect())
 }
 
-/// Writes what is declared and takes away what is not; gives the revision from which all of that is so.
+/// Writes the declared documents and removes the others. Returns the revision that includes all
+/// changes.
 ///
 /// # Errors
-/// Code 1 when it is refused, 3 when nobody answers.
+/// Exit code 1 if the change is rejected, 3 if the queue is unreachable.
 pub async fn put(
     client: &QueueClient,
     writer: &str,
@@ -108,12 +113,12 @@ async fn wait_for_acks(client: &QueueClient, revision: u64) -> Result<bool, Fail
     }
 }
 
-/// What a writer has in the queue and declares no more.
+/// A writer's stored documents that are no longer declared.
 #[derive(Debug, Default)]
 struct RemovedDocuments {
-    /// Of all documents.
+    /// The keys of all such documents.
     keys: Vec<String>,
-    /// The domains among them.
+    /// The RelayDomains among them, in retired form.
     retired: Vec<RetiredDomain>,
 }
 
@@ -138,7 +143,7 @@ async fn find_removed(
         let bodies = bodies(client).await?;
         let now_ms = client.admin().time_ms().await?.max(now_ms());
         for (key, generation) in domains {
-            // One that cannot be read has no route that could be kept.
+            // An undecodable domain has no route to preserve.
             let body = bodies.get(&key.to_string());
             retired.extend(body.and_then(|body| retire(key, generation, body, now_ms).ok()));
         }
@@ -152,7 +157,7 @@ fn now_ms() -> u64 {
     since.map_or(0, |since| since.as_millis() as u64)
 }
 
-/// The documents themselves: the queue lists them without.
+/// Fetches the document bodies, which the queue's listing omits.
 async fn bodies(client: &QueueClient) -> Result<BTreeMap<String, Bytes>, Failure> {
     let mut stream = client.config().watch();
     let update = tokio::time::timeout(FETCH_TIMEOUT, stream.next()).await;
@@ -163,7 +168,8 @@ async fn bodies(client: &QueueClient) -> Result<BTreeMap<String, Bytes>, Failure
 }
 
 impl RemovedDocuments {
-    /// Retired domains that are `needed` stay, with their signing keys and their smart hosts' logins as they are; everything else goes.
+    /// Builds the config change. Retired domains that are `needed` stay, along with their signing
+    /// keys and smart host credentials. Everything else is deleted.
     fn change(
         &self,
         declared: Vec<ConfigDocument>,
@@ -190,7 +196,8 @@ impl RemovedDocuments {
         let documents = stays.iter().map(|one| to_wire(&one.document));
         PutChange {
             deletes: deletes.collect(),
-            // A domain that is another's from now on is free before it is taken.
+            // Retired domains come first, so that a domain changing owner is released before it is
+            // claimed.
             upserts: documents.chain(declared).collect(),
             complete: false,
         }

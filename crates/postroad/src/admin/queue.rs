@@ -15,7 +15,7 @@ pub mod content;
 pub mod marked;
 mod show;
 
-/// Asks or acts.
+/// Runs a `postroad queue` subcommand.
 pub async fn run(command: QueueCommand) -> Result<(), Failure> {
     match command {
         QueueCommand::Groups(settings) => super::members::groups(settings).await,
@@ -100,7 +100,7 @@ async fn list(settings: settings::List) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The flags as the queue takes them, for one of their messages or for any.
+/// Converts the filter flags into the queue's filter, optionally limited to the message `named`.
 pub fn item_filter(filter: &Filter, named: Option<&MessageSelector>) -> ItemFilter {
     ItemFilter {
         message: named
@@ -118,16 +118,16 @@ pub fn item_filter(filter: &Filter, named: Option<&MessageSelector>) -> ItemFilt
     }
 }
 
-/// Items that match, at most `limit`, and whether there are more; with several message ids, those of each.
-/// Warns if none does and the filter can match nothing.
+/// Returns up to `limit` matching items and whether there are more. With several message ids,
+/// returns the items of each. Warns if nothing matches and the filter can never match.
 async fn find(
     client: &QueueClient,
     filter: &Filter,
     limit: usize,
 ) -> Result<(Vec<ItemSummary>, bool), Failure> {
     let admin = client.admin();
-    // One more is asked for than is wanted: only one that was seen says that there are more. What is full already knows
-    // nothing of the shards and messages after it.
+    // Request one extra item to detect whether there are more. A full page says nothing about later
+    // shards and messages.
     let wanted = limit.saturating_add(1);
     let mut items = Vec::new();
     if filter.messages.is_empty() {
@@ -135,7 +135,7 @@ async fn find(
     }
     for named in &filter.messages {
         let left = wanted - items.len();
-        // One item of a message is found among the others.
+        // To select one item of a message, list all its items and filter.
         let request_limit = named.item.map_or(left, |_| usize::MAX);
         let (mut found, _) = admin
             .list(&item_filter(filter, Some(named)), request_limit)

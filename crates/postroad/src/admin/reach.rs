@@ -1,4 +1,5 @@
-//! A connection to a mail server, for a person who waits: each way in which there is none is told within seconds.
+//! Connects to a mail server for interactive commands, reporting every kind of failure within
+//! seconds.
 
 use std::io::{self, Read};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
@@ -11,27 +12,28 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
 use crate::failure::Failure;
 
-/// Name servers that answer do so within this; the system would wait for half a minute.
+/// Timeout for DNS lookups. The system resolver would wait for half a minute.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a refused connection is retried, because a script may have just started the relay.
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// A server that says nothing for so long may be waiting for a TLS handshake. It may also only be slow, so it is asked.
+/// How long to wait for a greeting before probing for implicit TLS. A silent server may be waiting
+/// for a handshake, or may just be slow.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A server that was reached.
+/// An open connection to a mail server.
 pub struct ServerConnection {
     pub socket: TcpStream,
-    /// It speaks only TLS, from the first octet on (RFC 8314).
+    /// Whether the server uses implicit TLS (RFC 8314).
     pub implicit_tls: bool,
 }
 
-/// Connects, and sees whether the server is one that waits for TLS.
+/// Connects and detects whether the server uses implicit TLS.
 ///
 /// # Errors
-/// What is wrong, and what to do.
+/// The connection fails. The error includes advice.
 pub fn connect(server: &str) -> Result<ServerConnection, Failure> {
     connect_until(server, Instant::now() + START_TIMEOUT)
 }
@@ -65,7 +67,7 @@ fn connect_to_any(server: &str, addresses: &[SocketAddr]) -> io::Result<ServerCo
         let reached = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT);
         let greeted = reached.and_then(|socket| match is_silent(&socket) {
             true => {
-                // Some servers look at one client at a time.
+                // Close the connection first, because some servers handle one client at a time.
                 drop(socket);
                 let begins_with_tls = begins_with_tls(address).unwrap_or(false);
                 if !begins_with_tls {
@@ -90,13 +92,13 @@ fn connect_to_any(server: &str, addresses: &[SocketAddr]) -> io::Result<ServerCo
     Err(last)
 }
 
-/// The system resolves names and knows no time limit for it.
+/// Resolves `server` on a separate thread, because the system resolver takes no timeout.
 fn addresses(server: &str) -> Result<Vec<SocketAddr>, Failure> {
     let (sender, receiver) = mpsc::channel();
     let name = server.to_owned();
     std::thread::spawn(move || {
         let found = name.to_socket_addrs().map(Vec::from_iter);
-        // Nobody waits any more when this took too long.
+        // The receiver is gone if the lookup timed out.
         let _ = sender.send(found);
     });
     match receiver.recv_timeout(LOOKUP_TIMEOUT) {
@@ -120,7 +122,7 @@ fn addresses(server: &str) -> Result<Vec<SocketAddr>, Failure> {
     }
 }
 
-/// No greeting came yet. The octets of one that did stay in the socket.
+/// Returns whether no greeting arrived in time. Only peeks, so a greeting stays in the socket.
 fn is_silent(socket: &TcpStream) -> bool {
     let bounded = socket.set_read_timeout(Some(GREETING_TIMEOUT));
     let peeked = bounded.and_then(|()| socket.peek(&mut [0]));
@@ -132,7 +134,8 @@ fn is_silent(socket: &TcpStream) -> bool {
     })
 }
 
-/// Greets over a connection of its own as a TLS client does: only a server that speaks TLS answers with a record of it.
+/// Probes for implicit TLS by sending a ClientHello on a new connection. Only a TLS server responds
+/// with a TLS record.
 fn begins_with_tls(address: SocketAddr) -> io::Result<bool> {
     let config = ClientConfig::builder()
         .with_root_certificates(RootCertStore::empty())
@@ -142,7 +145,7 @@ fn begins_with_tls(address: SocketAddr) -> io::Result<bool> {
     let mut socket = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT)?;
     socket.set_read_timeout(Some(GREETING_TIMEOUT))?;
     client.write_tls(&mut socket)?;
-    // RFC 8446 section 5.1: the type of a record, alert or handshake, and the first octet of its version.
+    // RFC 8446 section 5.1: the record type (alert or handshake) and the first byte of the version.
     let mut record = [0; 2];
     socket.read_exact(&mut record)?;
     Ok(matches!(record, [21 | 22, 3]))
@@ -155,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    /// Serves each connection with `answer`, which gets what the client said first, if anything.
+    /// Starts a server that responds with `answer`, called with the client's first bytes, if any.
     fn server(answer: fn(&[u8]) -> &'static [u8]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -166,7 +169,7 @@ mod tests {
                     let mut received = [0; 64];
                     let read = socket.read(&mut received).unwrap_or(0);
                     let _ = socket.write_all(answer(&received[..read]));
-                    // Until the client goes.
+                    // Wait until the client disconnects.
                     let _ = socket.read(&mut received);
                 });
             }
@@ -176,13 +179,13 @@ mod tests {
 
     #[test]
     fn distinguishes_implicit_tls_from_slow_greeting() {
-        // A TLS server answers a greeting of TLS, here with an alert.
+        // A TLS server responds to a ClientHello, here with an alert.
         let tls = server(|received| match received.first() {
             Some(22) => &[21, 3, 3, 0, 2, 2, 40],
             _ => &[],
         });
         assert!(connect(&tls).unwrap().implicit_tls);
-        // One that serves a client after the other.
+        // A TLS server that handles one client at a time.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         std::thread::spawn(move || {

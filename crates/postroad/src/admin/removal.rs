@@ -1,4 +1,4 @@
-//! What `apply --prune` takes away is shown, and a person is asked.
+//! Lists the documents that `apply --prune` removes and asks for confirmation.
 
 use std::io::{BufRead, IsTerminal};
 
@@ -7,14 +7,15 @@ use proto::v1::ConfigDocument;
 use super::table::plain;
 use crate::failure::Failure;
 
-/// Documents that are shown before a person is asked.
+/// Maximum documents listed before the prompt.
 const SHOWN_MAX: usize = 20;
 
-/// Shows the keys of documents that go. A person at a terminal is asked; a script goes on, unless no RelayDomain would remain: an empty
-/// directory is more often an accident than a wish.
+/// Prints the keys of the documents to remove, and prompts on a terminal. A script proceeds unless
+/// no RelayDomain would remain, because an empty directory is usually an accident.
 ///
 /// # Errors
-/// Code 1 when the person says no, 2 when nobody can be asked and `--yes` is missing.
+/// Exit code 1 if the user declines, 2 if confirmation is needed but there is no terminal and no
+/// `--yes`.
 pub fn confirm(removed: &[String], declared: &[ConfigDocument], yes: bool) -> Result<(), Failure> {
     if removed.is_empty() {
         return Ok(());
@@ -50,7 +51,7 @@ pub fn confirm(removed: &[String], declared: &[ConfigDocument], yes: bool) -> Re
     }
 }
 
-/// There were RelayDomains, and none is declared any more.
+/// Returns whether the change removes the last RelayDomain.
 fn leaves_no_domain(removed: &[String], declared: &[ConfigDocument]) -> bool {
     let is_domain = |key: &str| key.starts_with("RelayDomain/");
     removed.iter().any(|key| is_domain(key)) && !declared.iter().any(|one| is_domain(&one.key))

@@ -1,4 +1,5 @@
-//! `postroad queue salvage`: mail out of a data directory that no queue node starts on any more.
+//! `postroad queue salvage`: extracts mail from a data directory on which a queue node can no
+//! longer start.
 
 use std::fs::{self, File};
 use std::io::Write;
@@ -12,18 +13,19 @@ use crate::failure::Failure;
 use crate::private;
 use crate::settings::Salvage;
 
-/// Where copies of the metadata are opened; removed at the end.
+/// Scratch directory for copies of the metadata. Removed at the end.
 const WORK_DIR: &str = ".work";
 
-/// What was found.
+/// The results of a salvage run.
 #[derive(Default)]
 struct SalvageResults {
     written: u64,
-    /// Messages whose octets cannot be read, with their envelopes.
+    /// Envelopes of the messages whose content is unreadable.
     lost: Vec<Value>,
 }
 
-/// Writes out what is readable, and names what is not. Code 1 when anything is not.
+/// Writes out the readable messages and lists the others. Exits with code 1 if anything is
+/// unreadable.
 pub fn run(settings: &Salvage) -> Result<(), Failure> {
     let out = &settings.out;
     if !settings.data.join("log").is_dir() {

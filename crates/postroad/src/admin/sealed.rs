@@ -1,5 +1,5 @@
-//! What `apply` takes out of `secrets/` beside the resources: DKIM keys and passwords for smart hosts travel sealed, and of the passwords
-//! of accounts only verifiers go.
+//! Reads the `secrets/` directory for `apply`. DKIM keys and smart host passwords are sealed
+//! (encrypted) before upload. For account passwords, only verifiers are uploaded.
 
 use std::time::Duration;
 
@@ -14,13 +14,14 @@ use crate::failure::Failure;
 use crate::secret_files::{LoadedSecrets, Secrets};
 use crate::settings::Apply;
 
-/// The queue tells its cluster's id within this, or nobody is there.
+/// Timeout for getting the cluster id from the queue.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The sealed documents; those of accounts and CA bundles are added to what was compiled.
+/// Returns the sealed documents, and adds the account and CA bundle documents to `compiled`.
 ///
 /// # Errors
-/// Code 1: files that cannot be used, each with its fault. 3: nobody answers.
+/// Exit code 1, listing each unusable file and its problem. Exit code 3 if the queue is
+/// unreachable.
 pub async fn secrets(
     client: &QueueClient,
     settings: &Apply,
@@ -36,7 +37,8 @@ pub async fn secrets(
     }
     let view = client.ready(READY_TIMEOUT).await?;
     let dir = &settings.files;
-    // Whoever applies the same passwords comes to the same documents, so that nodes get only what changed.
+    // Salt with the cluster id, so that the same passwords yield the same documents and nodes
+    // receive only real changes.
     let found = Secrets::new(dir, view.cluster_id()).read(compiled);
     if !found.faults.is_empty() {
         return Err(Failure::Failed(found.faults.join("\n")));
@@ -47,7 +49,7 @@ pub async fn secrets(
             name: &file.secret_name,
             generation: 0,
         };
-        // Edges get the applied pool, and see there which bundle is the pool's.
+        // Edges receive the applied pool and learn from it which bundle is the pool's.
         let document = |bundle| encode::ca_bundle(named, bundle, false);
         compiled
             .documents

@@ -1,5 +1,5 @@
-//! `postroad send`: a test message, given to a server over SMTP by the same client session that delivers mail. It logs in as an
-//! application does, to see whether that works.
+//! `postroad send`: sends a test message over SMTP, using the same client session as delivery. It
+//! can log in like an application to test credentials.
 
 mod stream;
 
@@ -22,16 +22,16 @@ use crate::input::{self, ReadError};
 use crate::{role, settings};
 use stream::{Stream, Tls};
 
-/// One read from the socket.
+/// Size of the socket read buffer.
 const READ_BYTES: usize = 4096;
-/// Bytes of a message on standard input: twice the most that an edge can be set to accept, so that
-/// its refusal can be tested.
+/// Maximum size of a message on standard input: twice an edge's largest configurable limit, so that
+/// rejection can be tested.
 const MESSAGE_BYTES_MAX: u64 = 256 << 20;
 
-/// Sends it and says what the server said.
+/// Sends the message and prints the server's replies.
 ///
 /// # Errors
-/// Code 3 without an SMTP session, 1 when the login or any recipient was refused.
+/// Exit code 3 if no SMTP session is established, 1 if the login or any recipient is rejected.
 pub async fn run(settings: settings::Send) -> Result<(), Failure> {
     let task = tokio::task::spawn_blocking(move || send(&settings));
     task.await.map_err(Failure::failed)?
@@ -117,7 +117,7 @@ fn credentials(settings: &settings::Send) -> Result<Option<Credentials>, Failure
     })
 }
 
-/// Why a session had no outcome.
+/// An SMTP session failure without a transaction outcome.
 #[derive(Debug)]
 struct SessionError {
     text: String,
@@ -179,7 +179,7 @@ fn read_stdin() -> Result<Vec<u8>, Failure> {
         .map_err(|error| Failure::Failed(format!("cannot read the message: {error}")))
 }
 
-/// SMTP has CRLF line ends (RFC 5321 section 2.3.8); files here end their lines with LF.
+/// Converts line endings to CRLF, as SMTP requires (RFC 5321 section 2.3.8).
 fn crlf(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len() + text.len() / 32);
     for line in text.split_inclusive(|byte| *byte == b'\n') {
@@ -190,9 +190,11 @@ fn crlf(text: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Drives a session to the outcome; the error says why there is none. The session bounds how long each reply is waited for
-/// (RFC 5321 section 4.5.3.2); each write has the time of a block of content (4.5.3.2.5, "each TCP SEND call"), or a server
-/// that reads no more would hold this for ever.
+/// Drives an SMTP session until the transaction has an outcome.
+///
+/// The session enforces the reply timeouts (RFC 5321 section 4.5.3.2). Each write uses the data
+/// block timeout (4.5.3.2.5, "each TCP SEND call"), so that a server that stops reading cannot
+/// block forever.
 fn run_session(
     config: Config,
     mut stream: Stream,
@@ -235,7 +237,7 @@ fn run_session(
             }
             Output::Done(done) => outcome = Some(done),
             Output::Broken(failure) if outcome.is_none() => {
-                // What the server said, with its code, which manuals explain.
+                // Prefer the server's reply, whose code can be looked up in its manual.
                 let reply = failure.reply.as_ref().map(ToString::to_string);
                 return Err(SessionError {
                     text: plain(&reply.unwrap_or(failure.text)),
@@ -251,7 +253,7 @@ fn run_session(
                 return outcome.ok_or_else(|| "closed the connection".to_owned().into());
             }
             Output::Wait(until) => {
-                // Zero would mean to wait for ever.
+                // The timeout must not be zero.
                 let left = until
                     .saturating_duration_since(Instant::now())
                     .max(Duration::from_millis(1));
@@ -273,7 +275,7 @@ fn run_session(
     }
 }
 
-/// The time that the socket was given is over.
+/// Returns whether the error is a socket timeout.
 fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
@@ -287,7 +289,8 @@ fn report(recipients: &[Mailbox], outcome: &Outcome) -> Result<(), Failure> {
         };
         let verdict = match result.verdict {
             Verdict::Delivered => "accepted",
-            // 5yz is a refusal here, whatever it is about: mail that waits for a person to do something waits in no queue.
+            // Every 5xx is a rejection here, whatever its cause, because this message is not queued
+            // for a retry.
             _ if result.reply.as_ref().is_some_and(mail::Reply::is_permanent) => "refused",
             Verdict::Deferred => "not now",
             Verdict::Failed => "refused",
@@ -311,7 +314,7 @@ mod tests {
 
     use super::*;
 
-    /// It was written to without a bound.
+    /// Writes must time out.
     #[test]
     fn write_times_out_when_server_stops_reading() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -324,14 +327,14 @@ mod tests {
                 lines.next().unwrap().unwrap();
                 socket.write_all(format!("{reply}\r\n").as_bytes()).unwrap();
             }
-            // Open, and not read any more, until the test has ended.
+            // Keep the socket open without reading until the test ends.
             (socket, lines)
         });
         let mut config = Config::new(mail::Host::parse("relay.example").unwrap());
         config.timeouts.block = Duration::from_millis(200);
         let mut envelope = Envelope::new(ReversePath::Null);
         envelope.recipients.push(mailbox("b@mx.example").unwrap());
-        // More than two sockets hold between them.
+        // Larger than both sockets' buffers together.
         let content = b"The quick brown fox jumps over the lazy dog.\r\n".repeat(1 << 20);
         let size = content.len() as u64;
         let transaction = Transaction { envelope, size };

@@ -1,4 +1,5 @@
-//! `postroad sink`: reads the records that delivery nodes keep about webhooks, and leaves requests for them.
+//! `postroad sink`: reads the webhook records that delivery nodes store, and writes requests for
+//! those nodes.
 
 pub mod list;
 
@@ -19,15 +20,15 @@ use super::{connect, now_ms, print_json};
 use crate::failure::Failure;
 use crate::settings::{Connection, DeadLetters, Output, SinkCommand, SinkName};
 
-/// How long a name is looked for: the sink may have been declared a moment ago.
+/// How long to retry looking up a webhook's name, because it may have just been declared.
 const NAME_WAIT: Duration = Duration::from_secs(5);
 /// How long a command waits for a delivery node: enough for a takeover and a slow receiver.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
-/// The pause between two reads of a record that is waited for.
+/// Interval between polls of a record.
 const POLL: Duration = Duration::from_millis(250);
-/// The request of an interrupted command expires after this time, which allows for a clock that is a little off.
+/// Lifetime of a request record left by an interrupted command. Allows for some clock skew.
 const REQUEST_LIFE_MS: u64 = 600_000;
-/// Letters of a response in a table; JSON has all.
+/// Maximum characters of a response in a table. JSON has the full text.
 const RESPONSE_CHARS_MAX: usize = 100;
 
 /// Runs one of the commands.
@@ -70,7 +71,7 @@ async fn shards(connection: &Connection) -> Result<Vec<Shard>, Failure> {
     shards_of(&connect(connection)?).await
 }
 
-/// All shards of a queue whose stored format has webhooks.
+/// Returns all shards. Fails if the queue's storage format does not support webhooks.
 pub async fn shards_of(queue: &QueueClient) -> Result<Vec<Shard>, Failure> {
     let shards = Shard::all(queue).await?;
     if !queue.records().available() {
@@ -81,7 +82,7 @@ pub async fn shards_of(queue: &QueueClient) -> Result<Vec<Shard>, Failure> {
     Ok(shards)
 }
 
-/// The shards, and the sink's full name.
+/// Returns the shards and the webhook's full name.
 async fn find(sink: &SinkName) -> Result<(Vec<Shard>, String), Failure> {
     let shards = shards(&sink.connection).await?;
     let (began, suffix) = (Instant::now(), format!("/{}", sink.name));
@@ -112,7 +113,7 @@ async fn find(sink: &SinkName) -> Result<(Vec<Shard>, String), Failure> {
     }
 }
 
-/// Has the shard's owner do something.
+/// Sends a request to the holder of the shard's webhook lease and waits for the response.
 pub async fn send_request(shard: &Shard, sink: &str, action: Action) -> Result<Answer, Failure> {
     let key = format!("{REQUEST_PREFIX}{sink}/{:016x}", rand::random::<u64>());
     let request = Request {
@@ -146,7 +147,7 @@ pub async fn send_request(shard: &Shard, sink: &str, action: Action) -> Result<A
     }
 }
 
-/// Waits for every shard, also after one has failed.
+/// Sends the request to every shard and waits for all, even if one fails.
 pub async fn send_request_to_all(
     shards: &[Shard],
     sink: &str,
@@ -159,7 +160,7 @@ pub async fn send_request_to_all(
 /// A dead letter with its shard.
 pub type ShardDeadLetter<'a> = (&'a Shard, StoredRecord<DeadLetter>);
 
-/// A sink's dead letters, the oldest first.
+/// Returns a webhook's dead letters, oldest first.
 pub async fn letters<'a>(
     shards: &'a [Shard],
     sink: &str,

@@ -1,4 +1,4 @@
-//! `postroad status`: nodes, shards, leaders, disks, and a rejected configuration.
+//! `postroad status`: shows nodes, shards, leaders, disks and any rejected config.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,16 +16,17 @@ use crate::settings::{self, Output};
 
 type NodeStatusResult = (String, Result<NodeStatus, CallError>);
 
-/// A node of a new cluster hears of its leaders before it has their addresses, which the control group sends twice a second.
+/// How long to wait for leader addresses. A node in a new cluster learns its leaders before their
+/// addresses, which the control group sends twice a second.
 const ADDRESSES_WAIT: Duration = Duration::from_secs(2);
-/// How long the control group's leader may take to list what nodes rejected.
+/// Timeout for the control group's leader to list the config that nodes rejected.
 const CONFIG_WAIT: Duration = Duration::from_secs(3);
 
-/// Asks every node.
+/// Queries every queue node and prints its status.
 ///
 /// # Errors
-/// Code 1 when a shard has no leader or a node stopped or did not answer, 3 when no node answered.
-/// A rejected configuration does not change the code, on which rolling upgrades rely.
+/// Exit code 1 if a shard has no leader or a node has stopped or is unresponsive, 3 if no node
+/// responds. Rejected config does not affect the exit code, which rolling upgrades rely on.
 pub async fn run(settings: settings::Status) -> Result<(), Failure> {
     let client = connect(&settings.connection).inspect_err(|failure| {
         if settings.output == Output::Json && matches!(failure, Failure::Unreachable(_)) {
@@ -61,7 +62,7 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
     check_availability(&responses)
 }
 
-/// The nodes of a stopped `up` appear in JSON like other nodes that do not answer.
+/// Prints the nodes of a stopped `up` as JSON, in the same form as other unresponsive nodes.
 fn print_stopped_up(connection: &settings::Connection, failure: &Failure) {
     if let Ok(Some(up)) = first_start::read(&connection.data) {
         let nodes = up.nodes.iter();
@@ -71,8 +72,7 @@ fn print_stopped_up(connection: &settings::Connection, failure: &Failure) {
     }
 }
 
-/// What the nodes of all roles report about their configuration. Only the control group's leader
-/// knows it.
+/// Returns the config status of the nodes of all roles. Only the control group's leader has it.
 async fn config_nodes(client: &QueueClient, responses: &[NodeStatusResult]) -> Vec<ConfigNode> {
     if !has_control_leader(responses) {
         return Vec::new();
@@ -100,14 +100,14 @@ fn has_control_leader(responses: &[NodeStatusResult]) -> bool {
 pub struct Health {
     /// For each node: id, address, version, groups led and followed, disk, live data and state.
     pub nodes: Vec<Vec<String>>,
-    /// What is wrong, each with its remedy.
+    /// The problems found, each with its remedy.
     pub problems: Vec<String>,
 }
 
-/// Asks every node, and counts one that takes longer than `wait` as silent.
+/// Queries every node. A node that takes longer than `wait` counts as unresponsive.
 ///
 /// # Errors
-/// No node answers, or the caller may not ask.
+/// No node responds, or the caller lacks permission.
 pub async fn health(client: &QueueClient, wait: Duration) -> Result<Health, Failure> {
     // Waits for the first topology.
     client.history().shards().await?;
@@ -175,7 +175,8 @@ async fn query_nodes(client: &QueueClient) -> Vec<NodeStatusResult> {
     client.admin().statuses().await
 }
 
-/// The leaders that the answers name and that gave no answer themselves, if every node that was asked answered.
+/// Returns the leaders that the responses name but that were not queried. Empty if any queried node
+/// failed to respond.
 fn unqueried_leaders(responses: &[NodeStatusResult]) -> Vec<u64> {
     let answers = responses.iter().map(|(_, status)| status.as_ref().ok());
     let answers: Vec<&NodeStatus> = answers.collect::<Option<_>>().unwrap_or_default();
@@ -240,7 +241,7 @@ fn print(responses: &[NodeStatusResult], is_rejected: bool, verbose: bool) {
     }
 }
 
-/// Group 0 is of the whole cluster; shard s is group s + 1.
+/// Returns a Raft group's display name. Group 0 is the control group; shard s is group s + 1.
 fn group_name(group: u32) -> String {
     match group {
         queue::control::CONTROL_GROUP => "control".into(),

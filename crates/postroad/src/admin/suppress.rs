@@ -1,4 +1,4 @@
-//! `postroad suppress`: the addresses and domains to which a tenant's mail is not sent.
+//! `postroad suppress`: manages the addresses and domains to which a tenant's mail is not sent.
 
 use proto::{NodeTls, QueueClient, Role};
 use serde_json::{Value, json};
@@ -17,13 +17,13 @@ use crate::settings::suppress::{
     Add, CauseFlag, Export, Import, List, Remove, SuppressCommand, Target,
 };
 
-/// Letters of a note in a table; JSON and CSV have all of it.
+/// Maximum characters of a note in a table. JSON and CSV have the full text.
 const NOTE_CHARS_MAX: usize = 60;
 
 /// Entries between two updates of the progress line: enough for large writes to each shard.
 const STEP_ENTRIES: usize = 20_000;
 
-/// Runs one of the commands.
+/// Runs a `postroad suppress` subcommand.
 pub async fn run(command: SuppressCommand) -> Result<(), Failure> {
     match command {
         SuppressCommand::List(flags) => list(flags).await,
@@ -284,7 +284,8 @@ fn normalize_all(addresses: &[String]) -> Result<Vec<String>, Failure> {
     addresses.iter().map(|text| normalize(text)).collect()
 }
 
-/// `@DOMAIN` is refused: it is also what a script passes when its local part is empty by mistake.
+/// Normalizes an address. Rejects `@DOMAIN`, which a script would also pass if its local part were
+/// accidentally empty.
 pub fn normalize(text: &str) -> Result<String, Failure> {
     normalize_address(text).map_err(|error| {
         Failure::Usage(format!(
@@ -293,7 +294,7 @@ pub fn normalize(text: &str) -> Result<String, Failure> {
     })
 }
 
-/// Who is recorded as the author of an entry.
+/// Returns the user name recorded as an entry's author.
 pub fn actor() -> String {
     clean_text(&super::actor())
 }

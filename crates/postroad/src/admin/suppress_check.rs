@@ -1,4 +1,4 @@
-//! Finds out whether entries of the suppression list can have an effect.
+//! Checks whether suppression list entries can take effect.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,14 +11,15 @@ use suppression::Entry;
 use super::table::plain;
 use crate::failure::Failure;
 
-/// How long the control group's leader may take. The list itself works without it.
+/// Timeout for the control group's leader. The suppression list itself works without it.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause between two questions while a node has connected but not yet reported.
+/// Interval between polls while a node has connected but not yet reported.
 const POLL: Duration = Duration::from_millis(50);
-/// Names that one message lists.
+/// Maximum names listed in one message.
 const NAMES_SHOWN_MAX: usize = 10;
 
-/// What the nodes have reported. `None`: the leader did not answer, or the caller is a tenant.
+/// The config status that the nodes reported. `None` if the leader did not respond or the caller is
+/// a tenant.
 pub struct ClusterConfigStatus(Option<ConfigView>);
 
 impl ClusterConfigStatus {
@@ -55,10 +56,10 @@ impl ClusterConfigStatus {
         }
     }
 
-    /// Warns of entries that can match nothing.
+    /// Warns about entries that can never match.
     ///
     /// # Errors
-    /// A delivery node would ignore one of them.
+    /// A delivery node would ignore one of the entries.
     pub fn verify(&self, entries: &[Entry]) -> Result<(), Failure> {
         self.warn_of_unknown(entries.iter().map(|entry| entry.tenant.as_str()));
         warn_of_patterns(entries);
@@ -99,13 +100,13 @@ pub fn warn_of_patterns(entries: &[Entry]) {
     }
 }
 
-/// Whether it has a wildcard of the shell or of SQL that is taken literally here.
+/// Returns whether the address contains a shell or SQL wildcard, which would be matched literally.
 fn looks_like_pattern(address: &str) -> bool {
     let local = address.rsplit_once('@').map_or("", |(local, _)| local);
     local == "%" || local != "*" && local.contains(['*', '?'])
 }
 
-/// `a, b and 3 more`; empty if there are none.
+/// Formats names like `a, b and 3 more`. Empty if there are none.
 pub fn names<'a>(mut all: impl Iterator<Item = &'a str>) -> String {
     let shown: Vec<String> = all.by_ref().take(NAMES_SHOWN_MAX).map(plain).collect();
     match all.count() {

@@ -1,4 +1,4 @@
-//! Reads the file of `postroad suppress import`, and tells the user what is wrong with it.
+//! Reads the file for `postroad suppress import` and reports its problems.
 
 use std::fs::File;
 use std::path::Path;
@@ -11,12 +11,13 @@ use crate::failure::Failure;
 use crate::input::{self, ReadError};
 use crate::settings::suppress::{DateOrderFlag, Import};
 
-/// Octets of a file, which is checked in memory before anything is written: a million rows with long notes.
+/// Maximum file size in bytes, enough for a million rows with long notes. The file is validated in
+/// memory before anything is written.
 const FILE_BYTES_MAX: u64 = 512 << 20;
-/// Invalid rows that a failed import names: a screenful. Rows that are skipped are all named.
+/// Maximum invalid rows listed when an import fails: one screen. Skipped rows are all listed.
 const INVALID_SHOWN_MAX: usize = 20;
 
-/// `tenant` and `cause` are for rows that name none.
+/// Reads and parses the file. `tenant` and `cause` are the defaults for rows without them.
 pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::Import, Failure> {
     let name = flags.file.display();
     let fail = |text: String| Failure::Failed(format!("{name}: {}", plain(&text)));

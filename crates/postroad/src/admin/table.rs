@@ -1,6 +1,6 @@
-//! Text for people: columns that line up, times and sizes that can be read.
+//! Formats tables, times and sizes for terminal output.
 
-/// Rows under a heading, columns as wide as they must be, two spaces between.
+/// Formats rows under a heading, in aligned columns separated by two spaces.
 pub fn table(heading: &[&str], rows: &[Vec<String>]) -> String {
     let mut widths: Vec<usize> = heading.iter().map(|text| text.chars().count()).collect();
     for row in rows {
@@ -22,7 +22,7 @@ pub fn table(heading: &[&str], rows: &[Vec<String>]) -> String {
     text
 }
 
-/// A time span in its two largest units: `3d 4h`, `12m 5s`, `8s`.
+/// Formats a duration in its two largest units: `3d 4h`, `12m 5s`, `8s`.
 pub fn span(ms: u64) -> String {
     let seconds = ms / 1000;
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
@@ -34,7 +34,7 @@ pub fn span(ms: u64) -> String {
     }
 }
 
-/// A time seen from now: `in 5m 0s`, `3s ago`.
+/// Formats a time relative to now: `in 5m 0s`, `3s ago`.
 pub fn from_now(at_ms: u64, now_ms: u64) -> String {
     match at_ms > now_ms {
         true => format!("in {}", span(at_ms - now_ms)),
@@ -42,7 +42,7 @@ pub fn from_now(at_ms: u64, now_ms: u64) -> String {
     }
 }
 
-/// A number of octets in the unit that suits it.
+/// Formats a byte count in a suitable binary unit.
 pub fn size(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut value = bytes as f64;
@@ -57,7 +57,7 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// Takes out what would move a terminal's cursor or break a line: replies and addresses come from strangers.
+/// Replaces line breaks and terminal control characters. Replies and addresses are untrusted.
 pub fn plain(text: &str) -> String {
     text.chars()
         .map(|c| match c {
@@ -68,7 +68,8 @@ pub fn plain(text: &str) -> String {
         .collect()
 }
 
-/// At most so many letters of a text, whole words where they are not long; `…` says that there was more.
+/// Truncates text to `max_chars` characters, at a word boundary if one is near. A trailing `…`
+/// marks truncation.
 pub fn truncate_text(text: &str, max_chars: usize) -> String {
     if text.chars().count() <= max_chars {
         return text.to_owned();

@@ -1,4 +1,5 @@
-//! `postroad upgrade`: the stored format of a new program, and the way back to the old one.
+//! `postroad upgrade`: controls the switch to a new storage format, and so whether a rollback is
+//! possible.
 
 use proto::v1;
 
@@ -6,7 +7,7 @@ use super::connect;
 use crate::failure::Failure;
 use crate::settings::{self, UpgradeAction};
 
-/// Asks or chooses, and says how it stands.
+/// Performs the upgrade action, if any, and prints the status.
 pub async fn run(settings: settings::Upgrade) -> Result<(), Failure> {
     let action = match settings.action {
         None => v1::UpgradeAction::Unspecified,

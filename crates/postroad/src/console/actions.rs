@@ -32,11 +32,11 @@ pub(super) const ALL: [AdminAction; 4] = [
 /// The fields that select items, named like the flags of `postroad queue list`.
 pub(super) const FILTERS: [&str; 5] = ["destination", "recipient", "sender", "tenant", "state"];
 
-/// Items in one action. Their ids take 300 kB of the form.
+/// Maximum items per action. Their ids take 300 kB in the form.
 const ITEMS_MAX: usize = 10_000;
-/// How long the items are counted.
+/// Time budget for counting the items.
 const COUNT_BUDGET: Duration = Duration::from_secs(2);
-/// Items that a confirmation lists.
+/// Number of items listed on a confirmation page.
 const PREVIEW_ITEMS: usize = 10;
 
 fn action_of(params: &Params, field: &str) -> Result<AdminAction, Failure> {
@@ -130,7 +130,7 @@ async fn confirmation(
     })
 }
 
-/// The items of a form, and the message whose page shows the result.
+/// Renders the hidden fields with the selected items and the message whose page shows the result.
 pub(super) fn hidden_fields(chosen: &[ItemSummary], message: Option<&str>) -> Markup {
     let ids = chosen.iter().filter_map(|one| one.item.as_ref());
     let names: Vec<String> = ids.map(items::name).collect();
@@ -154,7 +154,7 @@ pub(super) async fn act(State(console): State<Console>, body: Bytes) -> Response
     }
 }
 
-/// Returns the address of the page with the result.
+/// Applies the action and returns the URL of the result page.
 async fn apply(console: &Console, params: &Params) -> Result<String, Failure> {
     let (action, ids) = (action_of(params, "action")?, chosen_items(params)?);
     let (admin, actor) = (console.client.admin(), crate::admin::actor());

@@ -1,4 +1,4 @@
-//! The page Applications: the accounts with their SMTP settings, and the webhooks.
+//! The Applications page: accounts with their SMTP settings, and webhooks.
 
 mod webhooks;
 
@@ -57,7 +57,8 @@ async fn list(State(console): State<Console>, uri: Uri) -> Response {
     respond(&console, page, content)
 }
 
-/// A webhook's state is left out: with `allTenants`, it concerns the mail of other tenants.
+/// Renders a tenant's view. Omits webhook state, because with `allTenants` it reflects other
+/// tenants' mail.
 fn tenant_view(resources: &Resources, params: &Params) -> Markup {
     let (shown, pager) = paged(&resources.webhooks, params, "webhooks", "/applications");
     let rows = html! { @for key in shown { tr { td { (key.name) } } } };
@@ -108,7 +109,8 @@ fn accounts(resources: &Resources, params: &Params) -> Markup {
     }
 }
 
-/// Flags and Kubernetes pools also set names and ports, and the console cannot see those.
+/// Renders the SMTP settings. Flags and Kubernetes pools also set names and ports, which the
+/// console cannot see.
 fn settings(catalog: &Catalog) -> Markup {
     let listeners = catalog.edge().into_iter().flat_map(|edge| &edge.listeners);
     let listeners: Vec<&ListenerSettings> =

@@ -1,4 +1,4 @@
-//! The page Domains: the declared domains, and the checks of `postroad doctor` for one of them.
+//! The Domains page: the declared domains, and the `postroad doctor` checks for one of them.
 
 pub(super) mod resources;
 
@@ -46,7 +46,7 @@ async fn list(State(console): State<Console>, uri: Uri) -> Response {
     };
     let content = content.map(|table| html! { (check_form("")) (table) });
     let mut page = Page::new("Domains", "/domains");
-    // `postroad get` refuses a tenant.
+    // Tenants may not run `postroad get`.
     if own_tenant(&console.client).is_none() {
         page = page.command(command);
     }

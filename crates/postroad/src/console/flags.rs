@@ -11,7 +11,8 @@ use web::Params;
 use super::page::shell_quote;
 use crate::failure::Failure;
 
-/// An error may repeat this many bytes of a value. More would let a link put words on the page.
+/// Maximum bytes of a value that an error may quote. More would let a crafted link inject text into
+/// the page.
 const QUOTED_BYTES_MAX: usize = 12;
 
 /// The arguments of a command.
@@ -19,7 +20,7 @@ const QUOTED_BYTES_MAX: usize = 12;
 pub(super) struct Flags(Vec<String>);
 
 impl Flags {
-    /// One flag for each of these fields that has a value.
+    /// Creates one flag for each field in `names` that has a value.
     pub(super) fn from_params(params: &Params, names: &[&str]) -> Flags {
         let add = |flags: Flags, name: &&str| flags.with(name, params.get(name));
         names.iter().fold(Flags::default(), add)
@@ -44,7 +45,7 @@ impl Flags {
         self.0.is_empty()
     }
 
-    /// The line to type into a shell.
+    /// Returns the equivalent shell command line.
     pub(super) fn command(&self, name: &str) -> String {
         let words = self.0.iter().map(|word| format!(" {}", shell_quote(word)));
         format!("postroad {name}{}", words.collect::<String>())

@@ -12,7 +12,7 @@ use crate::admin::item;
 use crate::admin::table::truncate_text;
 use crate::settings::MessageSelector;
 
-/// The most that a queue node returns at once.
+/// Maximum items that a queue node returns per call.
 const CALL_ITEMS_MAX: usize = 1_000;
 /// Characters of a reason in a table. The message's page has all of it.
 pub(super) const REASON_MAX: usize = 160;
@@ -24,7 +24,7 @@ pub(super) struct ItemPage {
     pub next: Option<ItemRef>,
 }
 
-/// `MESSAGE.NUMBER`, as commands take it.
+/// Formats an item id as `MESSAGE.NUMBER`, the form that commands accept.
 pub(super) fn name(id: &ItemRef) -> String {
     format!("{}.{}", item::message_of(Some(id)), id.number)
 }
@@ -38,8 +38,8 @@ pub(super) fn parse(text: &str) -> Option<ItemRef> {
     })
 }
 
-/// Up to `limit` items that follow `after`. A filter has no index, so the search also ends once
-/// it has used its `budget`; it asks each shard at least once.
+/// Returns up to `limit` items after `after`. Filters are not indexed, so the search also stops
+/// when `budget` has elapsed. Every shard is queried at least once.
 pub(super) async fn find(
     client: &QueueClient,
     filter: &ItemFilter,
@@ -69,7 +69,7 @@ pub(super) async fn find(
     }
 }
 
-/// Ids begin with the time of arrival, so this is the order of age.
+/// Returns the sort key of an item id. Ids start with the arrival time, so this sorts by age.
 fn order(id: Option<&ItemRef>) -> Option<(Option<proto::Ulid>, u32)> {
     id.map(|id| (proto::ulid(&id.message), id.number))
 }

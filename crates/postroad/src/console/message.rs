@@ -1,4 +1,4 @@
-//! The page of one message: what happened to it, and what can be done with what still waits.
+//! The page of one message: its timeline, and actions for its queued items.
 
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
@@ -20,11 +20,12 @@ use crate::admin::table::size;
 use crate::failure::Failure;
 use crate::settings::MessageSelector;
 
-/// Recipients whose steps are shown. A search by address finds the others.
+/// Maximum recipients whose timelines are shown. A search by address finds the others.
 const RECIPIENTS_MAX: usize = 100;
 const REFRESH_SECONDS: u32 = 5;
 
-/// What the queue and the history know. Either may fail while the other answers.
+/// A message's state from the queue and the history. Either source may fail while the other
+/// responds.
 struct Trace {
     shown: ShowResponse,
     timeline: Timeline,

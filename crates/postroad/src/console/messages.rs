@@ -24,11 +24,11 @@ use crate::settings::history::{Log, Search};
 
 const FIELDS: [&str; 7] = ["q", "result", "domain", "tenant", "class", "since", "until"];
 const PAGE_EVENTS: usize = 50;
-/// Events asked for beyond the cursor. More than a page, because gaps count towards the limit.
+/// Events requested beyond the cursor. More than a page, because gaps count towards the limit.
 const REQUESTED_EVENTS: usize = 2 * PAGE_EVENTS;
 const REFRESH_SECONDS: u32 = 3;
 
-/// Where a page begins: at `time_ms`, without the newest `shown` events of that millisecond.
+/// The start of a page: `time_ms`, skipping the newest `shown` events of that millisecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Cursor {
     time_ms: u64,
@@ -112,7 +112,8 @@ fn address_pattern(query: &str) -> Option<String> {
     flags.parse::<Search>().ok()?.to
 }
 
-/// One filter for each thing that the search text may be. Addresses and Message-IDs look alike.
+/// Returns one filter per interpretation of the search text, because addresses and Message-IDs look
+/// alike.
 fn query_filters(base: Filter, query: Option<&str>) -> Vec<Filter> {
     let Some(query) = query.map(events::trim_angle_brackets) else {
         return vec![base];
@@ -278,7 +279,7 @@ mod tests {
         while let Some(Cursor { time_ms, shown }) = cursor {
             let newest = (0..400).rev().map(event).filter(|it| it.time_ms <= time_ms);
             let answer: Vec<Event> = newest.take(shown + REQUESTED_EVENTS).collect();
-            // Two readings of the search text may find the same events.
+            // Two interpretations of the search text may find the same events.
             let page = paginate([answer.clone(), answer].concat(), shown);
             seen.extend(page.events.iter().map(|it| it.id.index));
             cursor = page.next;

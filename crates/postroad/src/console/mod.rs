@@ -25,14 +25,14 @@ mod suppressions;
 
 pub use message::timeline;
 
-/// What every page needs.
+/// State shared by all console pages.
 #[derive(Clone)]
 pub struct Console {
     pub client: proto::QueueClient,
     pub site: Arc<web::Site>,
     /// The `-f` directory of `up`.
     pub files: Option<PathBuf>,
-    /// `None`: the system's.
+    /// The DNS resolver, or `None` for the system resolver.
     pub resolver: Option<dns::Resolver>,
 }
 

@@ -1,4 +1,4 @@
-//! The Overview page: whether mail is flowing, and what needs a person.
+//! The Overview page: whether mail is flowing, and what needs attention.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +27,8 @@ const HOURS: u64 = 24;
 const OLDEST_ITEMS: usize = 5;
 /// Mail that waits longer than this is a problem. Greylisting is over by then.
 const LATE_MS: u64 = HOUR_MS;
-/// A node that takes longer counts as silent. It is below the page's deadline, so the others show.
+/// A node that takes longer counts as unresponsive. Shorter than the page's timeout, so the other
+/// nodes still appear.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 const REFRESH_SECONDS: u32 = 10;
 
@@ -38,8 +39,8 @@ const FIGURES: [(&str, Tone, &[Kind]); 4] = [
     ("Bounced", Tone::Bad, &[Kind::Bounced, Kind::Expired]),
 ];
 
-/// The answers whose cost grows with the queue or the history. All viewers of a console have the
-/// same rights, so they can share them.
+/// Caches the queries whose cost grows with the queue or the history. All viewers of a console have
+/// the same permissions, so they can share the results.
 #[derive(Default)]
 pub(super) struct Cache {
     summary: Cached<(Summary, SummaryCompleteness)>,
@@ -77,7 +78,7 @@ pub(super) async fn show(
         .live(REFRESH_SECONDS);
     let summary = match summary {
         Err(failure) if report.is_err() && health.is_err() && oldest.is_err() => {
-            // As a live region, this gives way to the page once the queue is back.
+            // A live region, so that the page replaces the error once the queue is back.
             let content = html! { div id="overview" data-live { (page::problem(&failure)) } };
             return page::respond(&console, frame.status(page::status(&failure)), Ok(content));
         }
@@ -207,7 +208,7 @@ fn sum(counts: &Counts, kinds: &[Kind]) -> u64 {
     kinds.iter().map(|kind| counts.by_kind(*kind)).sum()
 }
 
-/// A figure, and the link to its events.
+/// Returns an event count and the link to those events.
 fn figure(counts: &Counts, kinds: &[Kind], since: &str, until: &str) -> (u64, String) {
     let result = kinds
         .iter()

@@ -1,4 +1,4 @@
-//! What the pages share: deadlines, the states of failure, and small pieces of markup.
+//! Helpers shared by the pages: timeouts, error states and small pieces of markup.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use super::Console;
 pub(super) use crate::admin::table::shell_quote;
 use crate::failure::Failure;
 
-/// How long a page waits for an answer. The client itself would keep trying for 15 s or more.
+/// How long a page waits for a response. The client itself would retry for 15 s or more.
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
-/// A change may take longer, because giving up leaves its outcome unknown.
+/// Timeout for changes. Longer than for reads, because a timeout leaves the outcome unknown.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Renders the content, or what went wrong.
+/// Renders the content or the error.
 pub(super) fn respond(console: &Console, page: Page, content: Result<Markup, Failure>) -> Response {
     respond_below(console, page, html! {}, content)
 }
@@ -35,7 +35,7 @@ pub(super) fn respond_below(
     page.render(&console.site, html! { (head) (content) })
 }
 
-/// Stands in for a page or a section that could not be loaded.
+/// Renders an error in place of a page or section that failed to load.
 pub(super) fn problem(failure: &Failure) -> Markup {
     let (_, tone, title) = classify(failure);
     let text = failure.to_string();
@@ -70,7 +70,7 @@ fn classify(failure: &Failure) -> (StatusCode, Tone, &'static str) {
     }
 }
 
-/// Waits for a query, but no longer than a reader would.
+/// Awaits a query with the read timeout.
 pub(super) async fn read<T, E: Into<Failure>>(
     call: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Failure> {
@@ -78,7 +78,7 @@ pub(super) async fn read<T, E: Into<Failure>>(
     within(READ_TIMEOUT, advice, call).await
 }
 
-/// Waits for a change.
+/// Awaits a change with the change timeout.
 pub(super) async fn change<T, E: Into<Failure>>(
     call: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Failure> {
@@ -104,7 +104,7 @@ pub(super) fn now_ms() -> u64 {
     crate::admin::now_ms()
 }
 
-/// A sentence that was written for a terminal, with its `commands` set as code.
+/// Renders CLI text, turning backtick-quoted spans into code elements.
 pub(super) fn prose(text: &str) -> Markup {
     if !text.matches('`').count().is_multiple_of(2) {
         return html! { (text) };
@@ -122,7 +122,7 @@ pub(super) fn capitalized(text: &str) -> String {
     first.into_iter().chain(letters).collect()
 }
 
-/// `1 item`, `2,000 items`.
+/// Formats a count with its noun: `1 item`, `2,000 items`.
 pub(super) fn count(number: u64, noun: &str) -> String {
     let plural = if number == 1 { "" } else { "s" };
     format!("{} {noun}{plural}", web::number(number))

@@ -1,4 +1,4 @@
-//! The Queue page: what waits, why, and for how long.
+//! The Queue page: which mail is waiting, why, and for how long.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -30,11 +30,12 @@ use crate::settings::Filter;
 const PAGE_ITEMS: usize = 50;
 /// How long a filtered list searches before it offers to continue.
 const SEARCH_BUDGET: Duration = Duration::from_millis(300);
-/// How long a page counts. Counting runs on the thread of a queue node that also applies mail.
+/// Time budget for counting items. Counting runs on the queue node thread that also applies mail
+/// commands.
 pub(super) const COUNT_BUDGET: Duration = Duration::from_millis(200);
-/// Destinations that are explained. Each is a question to every delivery node.
+/// Maximum destinations explained. Each requires a request to every delivery node.
 const DESTINATIONS_MAX: usize = 10;
-/// The oldest items, which give the destinations their age and last error.
+/// Number of oldest items sampled for each destination's age and last error.
 const SAMPLE_ITEMS: usize = 200;
 
 pub(super) async fn show(State(console): State<Console>, uri: Uri) -> Response {
@@ -150,7 +151,7 @@ async fn destinations(console: &Console) -> Result<Markup, Failure> {
     let ((mut summary, counted), sample) = (summary?, sample.unwrap_or_default().items);
     let mut title = "Destinations with the most mail";
     if counted == SummaryCompleteness::TotalsOnly {
-        // Pages come in the order of names, so those that were read need not hold the largest.
+        // Pages are ordered by name, so the pages read may not contain the largest destinations.
         title = "Destinations of the oldest mail";
         let mut calls = Vec::new();
         for name in most_frequent(&sample) {
@@ -203,7 +204,7 @@ async fn destination_row(
     let oldest = sample
         .iter()
         .find(|item| item.destination == one.destination);
-    // A tenant may not ask the delivery nodes. The items still have their reasons.
+    // Tenants may not query the delivery nodes, but the items still have their own reasons.
     let cause = page::read(why::cause(&console.client, &one.destination, oldest)).await;
     row(one, oldest, cause.ok(), page::now_ms())
 }

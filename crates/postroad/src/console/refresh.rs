@@ -1,4 +1,4 @@
-//! Keeps pages that update themselves from repeating expensive queries too often.
+//! Keeps auto-refreshing pages from repeating expensive queries too often.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -6,10 +6,10 @@ use std::time::Duration;
 use axum::http::HeaderMap;
 use tokio::time::Instant;
 
-/// A query is repeated after this many times its duration. Ten consoles then run it 2 % of the
-/// time, even if each is a process of its own.
+/// A query is repeated after this multiple of its duration. Ten consoles then run it 2 % of the
+/// time, even as separate processes.
 const INTERVAL_FACTOR: u32 = 500;
-/// Older figures would mislead someone who watches an incident.
+/// Maximum refresh interval. Older figures would mislead someone watching an incident.
 const INTERVAL_MAX: Duration = Duration::from_secs(120);
 
 /// Whether the page's script sent the request, rather than a person.
@@ -22,7 +22,7 @@ pub(super) fn interval(took: Duration) -> Duration {
     took.saturating_mul(INTERVAL_FACTOR).min(INTERVAL_MAX)
 }
 
-/// The last answer to a query, and when it expires.
+/// A query's cached result and its expiry time.
 pub(super) struct Cached<T>(Mutex<Option<(T, Instant)>>);
 
 impl<T> Default for Cached<T> {
@@ -44,7 +44,8 @@ impl<T: Clone> Cached<T> {
         let started = Instant::now();
         let answer = query.await;
         let expires = Instant::now() + interval(started.elapsed());
-        // A failure removes the last answer, or the next update would hide a refusal or an outage.
+        // A failure clears the cache, so that the next refresh cannot hide a rejection or an
+        // outage.
         let last = answer.as_ref().ok().map(|it| (it.clone(), expires));
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = last;
         answer

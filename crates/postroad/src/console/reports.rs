@@ -1,4 +1,4 @@
-//! The page Reports: the figures of `postroad report`, each linked to its events.
+//! The Reports page: the figures of `postroad report`, each linked to its events.
 
 pub(super) mod paging;
 
@@ -18,7 +18,7 @@ use crate::admin::history::{report, time_span};
 use crate::failure::Failure;
 use crate::settings::Moment;
 
-/// Rows that one report asks for: enough for 40 days by hour.
+/// Maximum rows requested per report: enough for 40 days by hour.
 const ROWS_MAX: usize = 1_000;
 const SINCE_DEFAULT: &str = "7d";
 const HOUR_MS: u64 = 3_600_000;
@@ -83,7 +83,7 @@ async fn fetch_report(console: &Console, params: &Params) -> Result<(ReportQuery
     Ok((query, table))
 }
 
-/// The query has exactly one dimension.
+/// Builds the report query from the form fields. The query has exactly one dimension.
 fn query_of(params: &Params) -> Result<ReportQuery, Failure> {
     let moment = |text: &str| text.parse::<Moment>().map_err(Failure::usage);
     let since = moment(params.get("since").unwrap_or(SINCE_DEFAULT))?;
@@ -113,7 +113,7 @@ fn command(params: &Params) -> String {
     command
 }
 
-/// The address of this report with another path or grouping.
+/// Returns this report's URL with a different path or grouping.
 fn link(path: &str, params: &Params, by: Dimension) -> String {
     let mut fields = FIELDS.map(|name| (name, params.get(name).unwrap_or_default()));
     fields[0].1 = by.as_str();
@@ -147,7 +147,7 @@ fn filters(params: &Params) -> Markup {
     }
 }
 
-/// The filters of the page Messages that select the events behind a figure.
+/// The Messages page filters that select the events behind a figure.
 #[derive(Clone)]
 struct Selection {
     domain: String,

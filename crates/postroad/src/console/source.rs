@@ -52,7 +52,8 @@ pub(super) async fn show(
     (headers, body(Source::new(reader, false))).into_response()
 }
 
-/// An error aborts the response, so a browser does not take a part for the whole message.
+/// Streams the source. An error aborts the response, so that a browser does not treat a partial
+/// message as complete.
 fn body(source: Source) -> Body {
     Body::from_stream(futures::stream::try_unfold(source, advance))
 }

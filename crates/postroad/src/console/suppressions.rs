@@ -1,4 +1,4 @@
-//! The page Suppressions: searches the list. `change.rs` adds, removes and imports entries.
+//! The Suppressions page, which searches the list. `change.rs` adds, removes and imports entries.
 
 mod change;
 
@@ -17,7 +17,7 @@ use super::reports::paging::PAGE_ROWS;
 use crate::admin::suppress::own_tenant;
 use crate::failure::Failure;
 
-/// Records of each shard that one page of a search reads. Mail waits while they are read.
+/// Maximum records per shard scanned for one search page. Mail processing waits during the scan.
 const SCAN_RECORDS: u32 = 2_000;
 
 pub(super) fn routes() -> Router<Console> {
@@ -31,7 +31,7 @@ pub(super) fn routes() -> Router<Console> {
         .route("/suppressions/remove", post(change::remove))
 }
 
-/// What the user looks for.
+/// The criteria of a suppression search.
 struct Search {
     /// `None`: all tenants.
     tenant: Option<String>,

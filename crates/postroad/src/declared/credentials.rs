@@ -1,4 +1,5 @@
-//! What smart hosts are logged in to with, out of documents: opened with the sealing keys that only delivery nodes have.
+//! Unseals smart host credentials from config documents, using the sealing keys that only delivery
+//! nodes have.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,10 +11,11 @@ use resource::{DocumentKey, Documents};
 
 use super::read_sealing_keys;
 
-/// Credentials that were opened, and where what opens them is.
+/// The unsealed credentials, and the directory of the sealing keys.
 pub struct SealedCredentials {
     dir: Option<PathBuf>,
-    /// The last of each document that opened: while a new one does not, the former goes on.
+    /// The last unsealed version of each document. It stays in use while a newer one cannot be
+    /// unsealed.
     opened: BTreeMap<DocumentKey, (Sealed, Credential)>,
     needs_retry: bool,
 }
@@ -27,12 +29,12 @@ impl SealedCredentials {
         }
     }
 
-    /// Some do not open: what is missing may come.
+    /// Returns whether a credential could not be unsealed. Its sealing key may still arrive.
     pub fn needs_retry(&self) -> bool {
         self.needs_retry
     }
 
-    /// All that can be used, beside what the node has of its `own`; and by document what cannot.
+    /// Returns all usable credentials merged with the node's `own`, and the errors by document.
     pub fn open(
         &mut self,
         documents: &Documents,
@@ -107,7 +109,7 @@ mod tests {
 
     const CLUSTER: [u8; 16] = [7; 16];
 
-    /// Documents with one credential, sealed with a key of this name.
+    /// Returns documents with one credential, sealed with `key`.
     fn sealed(password: &str, key: &SealingKey) -> Documents {
         let secret = SecretBody {
             username: "ann".into(),
@@ -158,12 +160,12 @@ mod tests {
         let fault = &faults["Credential/shop/provider"];
         assert!(fault.contains("sealed with key `2`"), "{fault}");
         assert!(credentials.needs_retry());
-        // The key comes.
+        // The sealing key arrives.
         std::fs::write(dir.path().join("2"), [2; 32]).unwrap();
         let (opened, _) = credentials.open(&changed, &CLUSTER, none());
         assert_eq!(password(&opened).as_deref(), Some("new"));
         assert!(!credentials.needs_retry());
-        // What is declared no more logs in nowhere.
+        // A credential that is no longer declared is dropped.
         let (opened, _) = credentials.open(&Documents::default(), &CLUSTER, none());
         assert_eq!(password(&opened), None);
     }

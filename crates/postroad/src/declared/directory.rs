@@ -24,7 +24,8 @@ pub async fn report(mut files: Files, queue: QueueClient, role: Role) {
     }
 }
 
-/// What the node cannot use. The keys are absolute paths, unlike those of documents.
+/// Returns the node's directory and Secret errors. Their keys are absolute paths, unlike document
+/// keys.
 pub(super) fn rejections(files: &Files, role: Role) -> Vec<RejectedDocument> {
     let status = files.status.borrow();
     let whole = status.rejected.iter().map(|cause| RejectedDocument {

@@ -1,4 +1,4 @@
-//! DKIM keys out of documents: opened with the sealing keys that only delivery nodes have.
+//! Unseals DKIM keys from config documents, using the sealing keys that only delivery nodes have.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -9,10 +9,11 @@ use resource::{Catalog, DocumentKey, Documents, Key};
 
 use crate::failure::Failure;
 
-/// Keys that were opened, and where what opens them is.
+/// The unsealed DKIM keys, and the directory of the sealing keys.
 pub struct SealedDkimKeys {
     dir: Option<PathBuf>,
-    /// The last of each document that opened: while a new one does not, the former goes on signing.
+    /// The last unsealed version of each document. It keeps signing while a newer one cannot be
+    /// unsealed.
     opened: BTreeMap<DocumentKey, UnsealedKey>,
     faults: BTreeMap<String, String>,
 }
@@ -31,12 +32,12 @@ impl SealedDkimKeys {
         }
     }
 
-    /// Some do not open: what is missing may come.
+    /// Returns whether a key is unusable. Its sealing key may still arrive.
     pub fn needs_retry(&self) -> bool {
         !self.faults.is_empty()
     }
 
-    /// What signs, and what cannot be used.
+    /// Returns the usable signing keys, and the errors by document.
     pub fn open(
         &mut self,
         documents: &Documents,
@@ -54,7 +55,7 @@ impl SealedDkimKeys {
             signing.sign_headers(&dkim.tenant, &dkim.domain, dkim.sign_headers.clone());
         }
         for (name, key) in documents.signing_keys().filter(|(_, key)| key.active) {
-            // Another tenant's key does not sign, whatever it says of its domain.
+            // A key of another tenant never signs, whatever domain it claims.
             let of = |dkim: &&resource::DkimSettings| {
                 *dkim.domain == *key.domain && *dkim.tenant == *name.namespace
             };
@@ -121,11 +122,12 @@ fn open_one(sealing: &SealingKeys, cluster_id: &[u8], key: &Key) -> Result<Vec<u
     Ok(pem)
 }
 
-/// The sealing keys of a directory: each file is one, 32 octets or their text, and its name is the key's. What begins with a dot is none:
-/// Kubernetes keeps the versions of a volume there.
+/// Reads the sealing keys in a directory. Each file holds one key, as 32 bytes or their text
+/// encoding, and is named after the key. Dotfiles are skipped, because Kubernetes keeps volume
+/// versions there.
 ///
 /// # Errors
-/// It cannot be read, or holds something else.
+/// The directory is unreadable, or a file is not a key.
 pub fn read_sealing_keys(dir: &Path) -> Result<SealingKeys, Failure> {
     let failed = |path: &Path, error: &dyn std::fmt::Display| {
         Failure::Failed(format!(

@@ -1,4 +1,4 @@
-//! Opens the sealed secrets of EventSinks on a delivery node.
+//! Unseals the secrets of EventSinks on a delivery node.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,10 +8,11 @@ use resource::{Catalog, DocumentKey, Documents, SinkSecrets};
 
 use super::read_sealing_keys;
 
-/// The secrets that were opened, and the directory of the sealing keys.
+/// The unsealed webhook secrets, and the directory of the sealing keys.
 pub struct SealedSinks {
     dir: Option<PathBuf>,
-    /// The last version of each document that opened. It stays in use while a newer one does not open.
+    /// The last unsealed version of each document. It stays in use while a newer one cannot be
+    /// unsealed.
     opened: BTreeMap<DocumentKey, (Sealed, SinkSecrets)>,
     needs_retry: bool,
 }
@@ -25,12 +26,12 @@ impl SealedSinks {
         }
     }
 
-    /// Whether a document did not open. Its sealing key may still arrive.
+    /// Returns whether a document could not be unsealed. Its sealing key may still arrive.
     pub fn needs_retry(&self) -> bool {
         self.needs_retry
     }
 
-    /// Gives the catalog's sinks their secrets. Returns the errors by document.
+    /// Sets the secrets of the catalog's webhooks. Returns the errors by document.
     pub fn open(
         &mut self,
         documents: &Documents,

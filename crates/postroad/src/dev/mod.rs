@@ -27,8 +27,8 @@ use next_hop::NextHop;
 
 /// The domain of the recipients that fail on demand.
 const TEST_DOMAIN: &str = "catch.test";
-/// Lines that may wait for standard output. Further ones are dropped, so that a full pipe does
-/// not stop mail.
+/// Maximum lines buffered for standard output. Further lines are dropped, so that a full pipe does
+/// not block mail.
 const WAITING_LINES_MAX: usize = 10_000;
 
 /// Runs until a signal comes.

@@ -13,9 +13,9 @@ use crate::inbox_smtp::{self, Receiver};
 /// What all connections share.
 pub struct NextHop {
     pub inbox: Inbox,
-    /// The edge that takes late bounces and complaints.
+    /// The edge that receives late bounces and complaints.
     pub edge: SocketAddr,
-    /// Gets a line for each message.
+    /// Receives one log line per message.
     pub lines: SyncSender<String>,
 }
 

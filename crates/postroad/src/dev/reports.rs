@@ -1,5 +1,5 @@
-//! Late bounces (RFC 3464) and complaints (RFC 5965) on demand. They are mailed to the signed
-//! return path, as a mailbox provider would, and take the usual way from there.
+//! Generates late bounces (RFC 3464) and complaints (RFC 5965) on demand. They are mailed to the
+//! signed return path, as a mailbox provider would do, and then processed normally.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,14 +12,14 @@ use crate::failure::Failure;
 /// Lets the delivery settle first, so that the events are in their natural order.
 const DELAY: Duration = Duration::from_secs(1);
 
-/// What a report says.
+/// The kind of feedback to generate.
 #[derive(Clone, Copy)]
 pub enum Kind {
     LateBounce,
     Complaint,
 }
 
-/// A report that is ready to be sent.
+/// A bounce or complaint that is ready to send.
 pub struct Report {
     to: Mailbox,
     content: String,
@@ -65,7 +65,7 @@ impl Report {
         Some(Report { to, content })
     }
 
-    /// Submits it to the edge, and logs a failure.
+    /// Submits the message to the edge and logs any failure.
     pub async fn send(self, edge: SocketAddr) {
         tokio::time::sleep(DELAY).await;
         let mut envelope = Envelope::new(ReversePath::Null);

@@ -1,11 +1,11 @@
-//! Findings for people and for programs.
+//! Formats `postroad doctor` findings as text or JSON.
 
 use ::doctor::{Finding, Record, Verdict};
 use serde_json::{Value, json};
 
 use crate::admin::table::{plain, table};
 
-/// For programs.
+/// Returns the findings as JSON.
 pub fn json(domain: &str, worst: Verdict, findings: &[Finding]) -> Value {
     let records = |records: &[Record]| -> Vec<Value> {
         let record = |one: &Record| json!({ "name": one.name, "type": one.kind, "value": one.value, "zone": one.to_string() });
@@ -22,7 +22,7 @@ pub fn json(domain: &str, worst: Verdict, findings: &[Finding]) -> Value {
     json!({ "domain": domain, "verdict": worst.as_str(), "checks": checks })
 }
 
-/// A table, and below it the remedies.
+/// Formats the findings as a table followed by the remedies.
 pub fn text(findings: &[Finding]) -> String {
     let row = |one: &Finding| {
         let cells = [

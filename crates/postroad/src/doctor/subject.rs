@@ -1,4 +1,4 @@
-//! What is examined: what the flags say, and else the resources.
+//! Builds the subject of `postroad doctor` from the flags, falling back to the resources.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -11,10 +11,10 @@ use crate::admin::key_files;
 use crate::admin::table::plain;
 use crate::failure::Failure;
 
-/// A domain that nobody declares.
+/// A domain that is never declared, used to look up the default route.
 const OTHER_DOMAIN: &str = "other.invalid";
 
-/// The subject, and the name servers that the resources name.
+/// Returns the subject and the name servers configured in the resources.
 pub fn of(args: &Args) -> Result<(Subject, Vec<SocketAddr>), Failure> {
     let domain = args.domain.as_deref().unwrap_or_default();
     let domain = parse_domain(domain.trim()).map_err(Failure::Usage)?;
@@ -56,7 +56,7 @@ pub fn of(args: &Args) -> Result<(Subject, Vec<SocketAddr>), Failure> {
     Ok((subject, servers))
 }
 
-/// Also where the whole name of its record is written.
+/// Parses a DKIM selector. Also accepts the full name of its record.
 fn selector(text: &str) -> Result<String, Failure> {
     let lower = text.trim().to_ascii_lowercase();
     let name = lower.split("._domainkey").next().unwrap_or_default();
@@ -72,14 +72,15 @@ fn selector(text: &str) -> Result<String, Failure> {
     }
 }
 
-/// Fills in what a catalog says of the subject's domain, except for its keys. Returns whether the
-/// domain is declared.
+/// Fills in the subject from the catalog, except for its DKIM keys. Returns whether the domain is
+/// declared.
 pub fn describe(catalog: &Catalog, subject: &mut Subject) -> bool {
     let domain = subject.domain.as_str();
     let sender = catalog.outbound_declaration(domain);
     let inbound = catalog.inbound(domain);
     let takes_bounces = catalog.return_path_tenant(domain).is_some();
-    // Without targets the relay follows the MX records itself: if they named only the relay, its mail would have nowhere to go.
+    // Without targets the relay itself follows the MX records, so pointing them only at the relay
+    // would leave the mail nowhere to go.
     subject.inbound = inbound.map_or(takes_bounces, |inbound| !inbound.targets.is_empty());
     let name = |pool: Option<&str>| {
         let names = HostnameCandidates {
@@ -102,7 +103,7 @@ pub fn describe(catalog: &Catalog, subject: &mut Subject) -> bool {
     sender.is_some() || inbound.is_some() || takes_bounces
 }
 
-/// Fills in what a directory says of the subject's domain.
+/// Fills in the subject from a resource directory, and returns the directory's catalog.
 pub fn load_from_directory(dir: &Path, subject: &mut Subject) -> Result<Catalog, Failure> {
     let (compiled, _) = crate::resource_dir::compile_dir(dir).map_err(Failure::failed)?;
     let catalog = compiled.catalog();
@@ -135,9 +136,9 @@ pub fn load_from_directory(dir: &Path, subject: &mut Subject) -> Result<Catalog,
     Ok(catalog)
 }
 
-/// Mail from a domain, which the RelayDomain of `sender` covers, goes to a smart host.
+/// Returns whether mail from `domain`, covered by the RelayDomain `sender`, goes to a smart host.
 fn has_smart_host(catalog: &Catalog, sender: &str, domain: &str) -> bool {
-    // A domain's own smart hosts count for its tenant only; the pool's for any.
+    // A domain's own smart hosts apply only to its tenant. The pool's apply to all.
     let networks = catalog.senders().filter(|(of, ..)| *of == sender);
     let networks = networks.map(|(.., principal)| &*principal.tenant);
     let accounts = catalog.accounts().map(|account| &*account.tenant);

@@ -1,7 +1,8 @@
-//! The certificates of an `up`: made at the first start, and made anew long before they end, at a start and while it runs.
+//! The node certificates of an `up`. They are created at the first start and renewed long before
+//! they expire, both at startup and while running.
 //!
-//! The CA's key lies beside them. So nothing here has to survive a crash as a whole: a directory that is not there, or a key
-//! beside the certificate of another, is found at the next look and made anew.
+//! The CA key is stored next to them, so renewal need not be atomic. A missing directory or a
+//! mismatched key and certificate is detected at the next check and reissued.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,10 +13,11 @@ use proto::{NodeTls, Role, pki};
 use super::{Installation, io_failure, pki_dir};
 use crate::failure::Failure;
 
-/// A certificate that has less left is made anew. It lives 365 days, so renewal is practised every two months, and where
-/// it fails there is most of a year to see to it.
+/// A certificate with less remaining validity is renewed. Certificates last 365 days, so renewal is
+/// exercised every two months, and a failure leaves most of a year to fix it.
 const REMAINING_VALIDITY_MIN: Duration = Duration::from_secs(300 * 24 * 60 * 60);
-/// Between two looks while an `up` runs: short beside `REMAINING_VALIDITY_MIN`, and what fails is said once a day.
+/// Interval between renewal checks while an `up` runs. Short compared with
+/// `REMAINING_VALIDITY_MIN`, and failures are logged once a day.
 pub const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How often the wall clock is checked for a jump, which can invalidate every certificate.
@@ -23,12 +25,12 @@ const CLOCK_CHECK_EVERY: Duration = Duration::from_secs(2);
 /// A larger step of the wall clock is a jump. Certificates are backdated by far more.
 const CLOCK_STEP_MAX: Duration = Duration::from_secs(60);
 
-/// Who holds a certificate.
+/// The node or client that a certificate is issued to.
 struct Holder {
     role: Role,
-    /// The name in it.
+    /// The name in the certificate.
     name: String,
-    /// Its directory under `pki`.
+    /// The holder's directory under `pki`.
     dir: String,
 }
 
@@ -48,7 +50,8 @@ fn holders(installation: &Installation) -> Vec<Holder> {
     all
 }
 
-/// Makes everything beside its place and renames it, so that a crash leaves all or nothing.
+/// Creates the CA and all certificates in a temporary directory and renames it, so that a crash
+/// leaves all or nothing.
 pub fn make(data: &Path, installation: &Installation) -> Result<(), Failure> {
     let (new, place) = (data.join("pki.new"), data.join("pki"));
     for leftover in [&new, &place] {
@@ -64,8 +67,8 @@ pub fn make(data: &Path, installation: &Installation) -> Result<(), Failure> {
     fs::rename(&new, &place).map_err(|e| io_failure("create", &place, e))
 }
 
-/// Renews for as long as it is polled: who must connect again after a year would be refused by certificates of the start.
-/// The nodes read their files again by themselves.
+/// Renews the certificates periodically. Otherwise, reconnections would fail after a year of
+/// uptime. Nodes reload their files automatically.
 pub async fn renew_periodically(data: PathBuf, installation: Installation, every: Duration) {
     loop {
         sleep_unless_clock_jumps(every, SystemTime::now).await;
@@ -95,16 +98,16 @@ async fn sleep_unless_clock_jumps(time: Duration, wall: impl Fn() -> SystemTime)
     }
 }
 
-/// Makes anew what cannot be used or ends soon.
+/// Reissues certificates that are unusable or expire soon.
 ///
 /// # Errors
-/// One cannot be used, and no other could be made.
+/// A certificate is unusable and could not be replaced.
 pub fn renew(data: &Path, installation: &Installation, now: SystemTime) -> Result<(), Failure> {
     for holder in holders(installation) {
         let dir = pki_dir(data, &holder.dir);
         match condition(&dir, now) {
             CertificateState::Good => {}
-            // The former one does for months, so this is no reason not to start.
+            // The old certificate is valid for months, so a failure must not prevent startup.
             CertificateState::ExpiresSoon => {
                 if let Err(failure) = replace(data, &holder, &dir) {
                     tracing::warn!(%failure, dir = %dir.display(), "a certificate could not be renewed; it is tried again");
@@ -119,7 +122,7 @@ pub fn renew(data: &Path, installation: &Installation, now: SystemTime) -> Resul
     Ok(())
 }
 
-/// How the files of a holder are.
+/// The state of a holder's certificate files.
 enum CertificateState {
     Good,
     ExpiresSoon,
@@ -127,11 +130,11 @@ enum CertificateState {
 }
 
 fn condition(dir: &Path, now: SystemTime) -> CertificateState {
-    // It reads all three files, and sees that they belong together and are valid now.
+    // Loading reads all three files and checks that they match and are currently valid.
     if let Err(error) = NodeTls::load(dir) {
         return CertificateState::Unusable(error.to_string());
     }
-    // The end is asked for, not the file's age: a directory that was copied looks young.
+    // Use the expiry date rather than the file's age, because a copied directory looks new.
     let end = fs::read(dir.join(pki::NODE_CERTIFICATE))
         .ok()
         .and_then(|pem| pki::not_after(&pem))
@@ -143,8 +146,9 @@ fn condition(dir: &Path, now: SystemTime) -> CertificateState {
     }
 }
 
-/// Makes a certificate beside its place and moves its files there one by one. A crash between key and certificate leaves two
-/// that do not belong together, which the next look makes good; running nodes keep what they read until both are there.
+/// Issues a certificate in a temporary directory and moves its files into place one by one. A crash
+/// in between leaves a mismatched key and certificate, which the next check repairs. Running nodes
+/// keep the old pair until both files are replaced.
 fn replace(data: &Path, holder: &Holder, dir: &Path) -> Result<(), Failure> {
     let new = dir.with_extension("new");
     if new.exists() {
@@ -169,7 +173,7 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// A data directory after its first start, and where the edge's certificate lies.
+    /// Returns a data directory after its first start, and the edge's certificate directory.
     fn place() -> (tempfile::TempDir, PathBuf) {
         let data = tempfile::tempdir().unwrap();
         drop(open(data.path(), None).unwrap());
@@ -181,7 +185,7 @@ mod tests {
         fs::read(dir.join(pki::NODE_CERTIFICATE)).unwrap()
     }
 
-    /// Puts an edge's certificate there that ends in ten days, and gives it.
+    /// Installs and returns an edge certificate that expires in ten days.
     fn install_expiring_certificate(data: &Path, dir: &Path) -> Vec<u8> {
         let of_ca = |file: &str| fs::read_to_string(data.join("pki/ca").join(file)).unwrap();
         let ca = pki::CertificateAndKey {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 
-/// How often each side tries the lock: a quarter of a second in all.
+/// Number of lock attempts on each side, a quarter of a second in total.
 const TRIES: u32 = 10;
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 

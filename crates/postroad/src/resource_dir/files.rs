@@ -1,4 +1,4 @@
-//! Which files of a directory hold resources, and their texts.
+//! Finds and reads the resource files of a directory.
 
 use std::fs;
 use std::io::Read;
@@ -10,53 +10,54 @@ use keys::FileStamp;
 use super::DirError;
 use crate::input::{self, ReadError};
 
-/// Endings of files that hold resources, in any letter case.
+/// Extensions of resource files, matched case-insensitively.
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
-/// What begins so is left beside a file by macOS, Emacs and office programs.
+/// Name prefixes of the auxiliary files created by macOS, Emacs and office programs.
 const AUXILIARY_PREFIXES: [&str; 4] = ["._", ".#", ".~", "~$"];
-/// Endings that programs put behind such a name, or in its place, unasked.
+/// Extensions that editors append to a resource file's name, or substitute, without being asked.
 const EDITOR_EXTENSIONS: [&str; 8] = ["txt", "text", "rtf", "doc", "docx", "odt", "htm", "html"];
-/// Endings of files that were put aside, or are there to be copied.
+/// Extensions of backups, disabled files and templates.
 const INACTIVE_EXTENSIONS: [&str; 16] = [
     "bak", "old", "orig", "save", "rej", "swp", "tmp", "off", "disabled", "dist", "example",
     "sample", "template", "tmpl", "tpl", "j2",
 ];
-/// Levels of directories below that are looked into.
+/// Depth of subdirectories searched for misplaced resources.
 const SUBDIR_DEPTH_MAX: usize = 2;
-/// Entries of a directory below that are looked at: it may be anybody's home.
+/// Maximum entries examined in a subdirectory, which could be as large as a home directory.
 const SUBDIR_ENTRIES_MAX: usize = 1000;
-/// Directory of keys and passwords, which hold no resources.
+/// The subdirectory with keys and passwords, which holds no resources.
 const SECRETS: &str = "secrets";
-/// What every resource names; a `package.json` does not.
+/// The API group prefix that every resource contains and unrelated files like `package.json` do
+/// not.
 const GROUP: &str = "postroad.dev/v";
 /// Name of the file with a pool, as the operator writes it.
 const POOL: &str = "pool.yaml";
-/// Beside it the operator puts the same pool with fields that older programs refuse, under names that they pass by. The last of
-/// these that is there counts.
+/// Variants of the pool file with fields that older versions reject, under names that those
+/// versions ignore. The operator writes them. The last one that exists is used.
 const NEWER_POOLS: [&str; 3] = [".pool", ".pool-2", ".pool-3"];
 /// Fields that a resource may begin with.
 const FIELDS: [&str; 4] = ["apiversion", "kind", "metadata", "spec"];
-/// Octets of another file that are looked through for [`GROUP`]; a resource names it first.
+/// Bytes of an unrecognized file searched for [`GROUP`], which appears at the start of a resource.
 const PEEK_BYTES: u64 = 4096;
 
-/// Tells one state of a directory from another without reading the files.
+/// Identifies a directory's state without reading the files.
 pub(super) type Fingerprint = Vec<(PathBuf, FileStamp)>;
 
-/// What a directory holds.
+/// The contents of a resource directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Files {
     /// Name and text of each file with resources.
     pub texts: Vec<(String, String)>,
-    /// Names of those that hold none, and may be another program's.
+    /// Names of files without resources, which may belong to another program.
     pub others: Vec<String>,
-    /// Files that seem to hold resources and are not read, or hold none, and what to do, for people.
+    /// Advice for the user about ignored files that seem to hold resources, and about empty files.
     pub notes: Vec<String>,
 }
 
-/// Reads the files of a directory that hold resources (not of those below it).
+/// Reads a directory's resource files, without recursing.
 ///
 /// # Errors
-/// The directory or a file in it cannot be read, or is no text.
+/// The directory or a file is unreadable, or a file is not text.
 pub(super) fn read_files(path: &Path) -> Result<Files, DirError> {
     let mut files = Files::default();
     for (file, ..) in fingerprint(path)? {
@@ -122,7 +123,7 @@ pub(super) fn fingerprint(path: &Path) -> Result<Fingerprint, DirError> {
     Ok(files)
 }
 
-/// All but what programs leave beside a file.
+/// Lists a directory's entries, except auxiliary files.
 fn entries(path: &Path) -> Result<Vec<PathBuf>, DirError> {
     let failed = |source| DirError::io(path, source);
     let mut entries = Vec::new();
@@ -137,14 +138,15 @@ fn entries(path: &Path) -> Result<Vec<PathBuf>, DirError> {
     Ok(entries)
 }
 
-/// Whatever it holds: a mistake in it must not go unnoticed. Files of the other endings may be those of other programs.
+/// Returns whether the file is read regardless of its content, so that mistakes in it are noticed.
+/// Files with other extensions may belong to other programs.
 fn is_always_read(file: &Path) -> bool {
     let ending = file.extension();
     ending.is_some_and(|ending| ending == "yaml" || ending == "yml")
         || NEWER_POOLS.contains(&name_of(file).as_str())
 }
 
-/// What looks as if it should be read.
+/// Returns notes about ignored entries that look as if they were meant to be read.
 fn ignored_file_notes(path: &Path) -> Result<Vec<String>, DirError> {
     let mut notes = Vec::new();
     for entry in entries(path)? {
@@ -189,7 +191,8 @@ fn ignored_file_notes(path: &Path) -> Result<Vec<String>, DirError> {
     Ok(notes)
 }
 
-/// Somewhere in a directory, as deep as `levels`, and among so many `entries` in all. One that cannot be read is not ours to read.
+/// Returns whether a directory holds resources, searching `levels` deep and at most `left` entries
+/// in total. Unreadable directories are skipped.
 fn holds_resources(dir: &Path, levels: usize, left: &mut usize) -> bool {
     entries(dir).unwrap_or_default().iter().any(|entry| {
         let is_hidden = name_of(entry).starts_with('.');
@@ -207,7 +210,8 @@ fn holds_resources(dir: &Path, levels: usize, left: &mut usize) -> bool {
     })
 }
 
-/// Its first words are those of a resource. A manual that shows one begins otherwise.
+/// Returns whether the file starts like a resource. Documentation that merely shows a resource does
+/// not.
 fn begins_as_resource(file: &Path) -> bool {
     let text = peek(file);
     let is_mark = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '#' | '%');
@@ -217,17 +221,17 @@ fn begins_as_resource(file: &Path) -> bool {
     text.contains(GROUP) && first.is_some_and(begins)
 }
 
-/// How a file begins, in small letters; nothing of one that cannot be read.
+/// Returns the start of a file in lower case, or an empty string if it is unreadable.
 fn peek(file: &Path) -> String {
     let mut bytes = Vec::new();
     // Opening a pipe would wait for its writer.
     if fs::metadata(file).is_ok_and(|meta| meta.is_file())
         && let Ok(file) = fs::File::open(file)
     {
-        // What was read before a fault counts.
+        // Use whatever was read before an error.
         let _ = file.take(PEEK_BYTES).read_to_end(&mut bytes);
     }
-    // Also in UTF-16, where each second octet is 0.
+    // Also handles UTF-16, where every second byte is 0.
     bytes.retain(|byte| *byte != 0);
     String::from_utf8_lossy(&bytes).to_ascii_lowercase()
 }

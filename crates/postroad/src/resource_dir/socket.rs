@@ -21,9 +21,10 @@ use tokio::time::{sleep, timeout};
 
 use super::{POLL, WatchedDir};
 
-/// Bytes of a cause: a screenful, which fits into the socket's buffer. The node's log has the rest.
+/// Maximum bytes of a rejection cause: one screen, which fits in the socket buffer. The node's log
+/// has the rest.
 const CAUSE_BYTES_MAX: usize = 4096;
-/// Bytes of an answer. JSON needs at most six for each byte of the cause.
+/// Maximum bytes of a response. JSON needs at most six per byte of the cause.
 const RESPONSE_BYTES_MAX: u64 = 8 * CAUSE_BYTES_MAX as u64;
 /// The pause after each connection, so that a local user cannot keep the node busy.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
@@ -72,7 +73,7 @@ async fn socket_names(id: DirId) -> io::Result<BTreeSet<String>> {
     Ok(numbers.map(|number| socket_name(id, number)).collect())
 }
 
-/// A node's end.
+/// The node's side of the socket.
 pub struct Server {
     files: WatchedDir,
     id: Option<DirId>,
@@ -80,7 +81,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Commands find the node from now on.
+    /// Binds the socket, after which commands can find the node.
     pub async fn bind(files: WatchedDir) -> Server {
         let mut server = Server {
             files,
@@ -143,7 +144,8 @@ impl Server {
     }
 }
 
-/// Any local user can connect, and a cause may quote files that the user cannot read.
+/// Returns the cause for a trusted peer, or else a generic text. Any local user can connect, and a
+/// cause may quote files that the user cannot read.
 fn cause_for_peer(cause: &str, is_trusted: bool) -> String {
     if is_trusted {
         cause[..cause.floor_char_boundary(CAUSE_BYTES_MAX)].to_owned()
@@ -176,7 +178,7 @@ pub async fn wait_for_nodes(dir: &Path, wait: Duration) -> Result<usize, NotInEf
     Ok(nodes)
 }
 
-/// `None`: no node listens there, or it stopped meanwhile.
+/// Queries one node. Returns `None` if no node listens there or it has stopped.
 async fn query_node(name: String) -> io::Result<Option<Answer>> {
     let mut bytes = Vec::new();
     let read = async {

@@ -1,4 +1,4 @@
-//! A directory as people and machines leave it.
+//! Tests of resource directories in the states that users and tools leave them in.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ fn domain(name: &str, domain: &str) -> String {
     )
 }
 
-/// Replaces a file at once, as careful editors do.
+/// Replaces a file atomically.
 fn write(dir: &Path, name: &str, text: &str) {
     let new = dir.join("new");
     fs::write(&new, text).unwrap();
@@ -19,7 +19,8 @@ fn write(dir: &Path, name: &str, text: &str) {
 
 type CatalogUpdates = watch::Receiver<Option<Arc<Catalog>>>;
 
-/// The domains that are relayed for, once the next change was told.
+/// Waits for the next catalog update. Returns the relayed domains and why the config is outdated,
+/// if it is.
 async fn next(updates: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
     let change = tokio::time::timeout(Duration::from_secs(20), updates.changed()).await;
     change.expect("a change is told").unwrap();
@@ -74,7 +75,7 @@ async fn accidental_change_keeps_previous_config_and_is_reported() {
             &|| fs::rename(&away, &dir).unwrap(),
             "No such file or directory",
         ),
-        // A mount that went away leaves the directory under it; files that nobody reads may lie there.
+        // A lost mount exposes the underlying directory, which may contain unrelated files.
         (
             &|| {
                 fs::rename(&dir, &away).unwrap();
@@ -98,12 +99,12 @@ async fn accidental_change_keeps_previous_config_and_is_reported() {
         assert_eq!(next(&mut updates).await, (both.clone(), None), "{reason}");
     }
 
-    // What is deleted while others stay is meant; so is every change of a file.
+    // Deleting a file while others remain counts as intentional, as does any edit of a file.
     fs::remove_file(dir.join("one.yaml")).unwrap();
     assert_eq!(next(&mut updates).await, (vec!["two.example"], None));
     write(&dir, "two.yaml", &domain("two", "one.example"));
     assert_eq!(next(&mut updates).await, (vec!["one.example"], None));
-    // The last domain goes with the node, also when pools stay.
+    // Removing the last domain requires stopping the node, even if pools remain.
     let pool = "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {name: p}\n";
     write(&dir, "two.yaml", pool);
     let (domains, outdated) = next(&mut updates).await;
@@ -163,7 +164,7 @@ fn resource_files_are_recognized_and_misnamed_ones_noted() {
     for name in ["a.yaml", "a.yml", "A.YAML", "a.Yml", "a.json"] {
         assert_eq!(read(name, one.as_bytes()), (1, vec![]), "{name}");
     }
-    // What editors and other systems leave beside a file, and files of other programs.
+    // Auxiliary files of editors and other systems, and files of other programs.
     for name in [
         "._a.yaml",
         ".#a.yaml",
@@ -188,7 +189,7 @@ fn resource_files_are_recognized_and_misnamed_ones_noted() {
         assert_eq!(read(name, one.as_bytes()), (0, vec![note]));
     }
     assert_eq!(read("notes.txt", b"call Bob"), (0, vec![]));
-    // A manual that shows a resource, and one that somebody put aside.
+    // Documentation that shows a resource, and a disabled resource file.
     let manual = format!("# Our relay\nWe write:\n{one}");
     assert_eq!(read("README.md", manual.as_bytes()), (0, vec![]));
     assert_eq!(read("a.yaml.off", one.as_bytes()), (0, vec![]));
@@ -217,7 +218,7 @@ fn every_resource_in_the_manual_can_be_used() {
             if !block.contains("postroad.dev/v1alpha1") {
                 continue;
             }
-            // Kubernetes has kinds of its own.
+            // Skip Kubernetes' own kinds.
             let documents = block.split("---\n");
             let ours = documents.filter(|one| one.contains("postroad.dev/v1alpha1"));
             let ours: Vec<&str> = ours.collect();
@@ -234,7 +235,8 @@ fn every_resource_in_the_manual_can_be_used() {
     assert!(shown > 3, "the manual shows {shown} resources");
 }
 
-/// The domains that an account sends as, which a page may have declared before.
+/// Returns RelayDomains for an account's senders, which a manual page may have declared in an
+/// earlier block.
 fn domains_of_account(document: &str) -> Vec<(String, String)> {
     let account: serde_json::Value = serde_saphyr::from_str(document).unwrap();
     let senders = account["spec"]["senders"].as_array().cloned();

@@ -9,13 +9,15 @@ use tokio::task::JoinSet;
 
 use crate::declared::CatalogReceiver;
 
-/// Bounces that wait at most, at about a kilobyte each. One that is dropped only delays a suppression until the next bounce.
+/// Maximum queued bounces, at about 1 kB each. Dropping one only delays a suppression until the
+/// next bounce.
 pub const WAITING_MAX: usize = 8_192;
-/// Bounces that are written at once, so that they share the log's flushes.
+/// Maximum concurrent bounce writes, so that they share log flushes.
 const WRITES_MAX: usize = 16;
-/// How long a new client may take to learn the topology, which says whether the queue keeps suppressions.
+/// How long a new client may take to learn the topology, which says whether the queue keeps
+/// suppressions.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Failures are logged this often at most, because an outage fails every write.
+/// Minimum interval between failure logs, because an outage fails every write.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until the queue node ends. It connects to the queue when the first bounce arrives.

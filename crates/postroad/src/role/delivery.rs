@@ -15,7 +15,7 @@ use crate::private;
 use crate::settings::{self, NameServers};
 use crate::telemetry;
 
-/// `postroad delivery`.
+/// Runs `postroad delivery`.
 pub async fn run_delivery(settings: settings::Delivery) -> Result<(), Failure> {
     let metrics = telemetry::start_metrics(&[delivery::COUNTERS])?;
     let name = node_name(settings.node.name.as_deref());
@@ -41,7 +41,7 @@ pub async fn run_delivery(settings: settings::Delivery) -> Result<(), Failure> {
     serve_alone(role, settings.admin, metrics).await
 }
 
-/// A delivery node.
+/// Builds the delivery role.
 pub fn delivery(
     mut config: delivery::Config,
     queue: QueueClient,
@@ -89,7 +89,8 @@ pub fn delivery(
     Role { probe, stop, task }
 }
 
-/// Where the flags, the resources or the system say that names are resolved; what the resources say may change.
+/// Creates a resolver with the name servers from the flags, else the resources, else the system.
+/// Follows changes in the resources.
 pub fn resolver(flags: &NameServers, declared: &CatalogReceiver) -> Result<Resolver, Failure> {
     if !flags.resolver.is_empty() {
         return Resolver::with_name_servers(&flags.resolver).map_err(Failure::failed);
@@ -118,8 +119,8 @@ pub fn resolver(flags: &NameServers, declared: &CatalogReceiver) -> Result<Resol
     Ok(resolver)
 }
 
-/// Addresses that say where mail of ours would come back to us: neither every address nor this machine's own loopback,
-/// where other mail servers may listen too.
+/// Returns the listen addresses at which outgoing mail would loop back. Excludes wildcard
+/// addresses, and loopback, where other mail servers may also listen.
 pub fn own_addresses(listen: &[SocketAddr]) -> Vec<IpAddr> {
     let mut own: Vec<IpAddr> = listen
         .iter()

@@ -15,10 +15,11 @@ use crate::failure::Failure;
 use crate::settings::Source;
 use crate::{settings, telemetry};
 
-/// Where mail servers come. Who guesses passwords tries it first, so only an EdgePool opens it to logins, listener by listener.
+/// The server-to-server SMTP port. Password guessers try it first, so only an EdgePool can enable
+/// logins on it, per listener.
 const SMTP_PORT: u16 = 25;
 
-/// `postroad edge`.
+/// Runs `postroad edge`.
 pub async fn run_edge(settings: settings::Edge) -> Result<(), Failure> {
     let metrics = telemetry::start_metrics(&[edge::COUNTERS])?;
     let name = node_name(settings.node.name.as_deref());
@@ -47,7 +48,8 @@ pub async fn run_edge(settings: settings::Edge) -> Result<(), Failure> {
     serve_alone(role, settings.admin, metrics).await
 }
 
-/// What an edge node is told, with its certificates read. `keep`: a directory for the one that it makes where none is given.
+/// Builds an edge node's config and loads its certificates. `keep` is the directory for the
+/// self-signed certificate that is generated if none is given.
 pub fn edge_config(
     name: &str,
     hostname: ProcessName,
@@ -59,7 +61,7 @@ pub fn edge_config(
     let certificates = match &tls.tls {
         Some(dir) if tls.tls_may_wait => edge::Certificates::load_or_wait(dir, default),
         Some(dir) => edge::Certificates::load(dir, default),
-        // Nobody can log in without TLS.
+        // Logins require TLS, so generate a certificate.
         None => edge::Certificates::self_signed(&own_names(&hostname), keep),
     };
     let mut config = edge::Config::new(name, hostname, listen);
@@ -80,7 +82,7 @@ pub fn edge_config(
     Ok(config)
 }
 
-/// By which names and addresses clients may call this machine.
+/// Returns the names and addresses under which clients may reach this machine.
 fn own_names(hostname: &ProcessName) -> Vec<String> {
     let names = hostname.given.iter().chain(&hostname.machine);
     let mut names: Vec<String> = names.map(ToString::to_string).collect();
@@ -89,7 +91,7 @@ fn own_names(hostname: &ProcessName) -> Vec<String> {
     names
 }
 
-/// Where clients' addresses come from, as far as the command line says it.
+/// Applies the command line's settings for the source of client addresses.
 pub fn set_client_addresses(clients: &settings::ClientAddresses, config: &mut edge::Config) {
     config.client_address = clients.client_address.map(|source| match source {
         Source::Connection => AddressSource::Stated(ClientAddress::Connection),
@@ -101,7 +103,7 @@ pub fn set_client_addresses(clients: &settings::ClientAddresses, config: &mut ed
     config.proxies.clone_from(&clients.proxy_trusted_networks);
 }
 
-/// An edge node; binds its sockets at once and says where.
+/// Builds the edge role. Binds its sockets immediately and returns their addresses.
 pub fn edge(
     config: edge::Config,
     queue: QueueClient,

@@ -15,7 +15,7 @@ use crate::retry::{ProcessSettings, QueueConfigSource};
 use crate::settings::{self, Disk};
 use crate::telemetry;
 
-/// `postroad queue`.
+/// Runs `postroad queue`.
 pub async fn run_queue(settings: settings::QueueNode) -> Result<(), Failure> {
     let metrics = telemetry::start_metrics(&[queue_node::COUNTERS])?;
     let times = match &settings.files {
@@ -34,7 +34,7 @@ pub async fn run_queue(settings: settings::QueueNode) -> Result<(), Failure> {
     serve_alone(queue(config, process, times), settings.admin, metrics).await
 }
 
-/// A queue node; it starts at once. `times`: where its retry times come from.
+/// Builds the queue role and starts the node immediately. `times` is the source of its config.
 pub fn queue(
     mut config: queue_node::Config,
     process: ProcessSettings,
@@ -70,7 +70,7 @@ pub fn queue(
 }
 
 fn queue_config(settings: &settings::QueueNode) -> Result<queue_node::Config, Failure> {
-    // Clap has seen to it that all of them are there.
+    // Clap has already checked that these flags are present.
     let absent = || Failure::usage("--cluster-id, --node-id, --pki and --data are needed");
     let node = settings.node_id.ok_or_else(absent)?;
     let initial = settings.initial();
@@ -132,23 +132,23 @@ fn queue_config(settings: &settings::QueueNode) -> Result<queue_node::Config, Fa
     })
 }
 
-/// As the flag says; `None`: the file system.
+/// Returns the disk limit from the flag. `None` means the whole file system.
 pub fn disk_bytes(disk: &Disk) -> Option<u64> {
     disk.disk_bytes.map(|bytes| bytes.0)
 }
 
-/// As the flag says; `None` or 0: no limit.
+/// Returns the disk throughput limit from the flag, or `None` if the flag is unset or 0.
 pub fn disk_bytes_per_second(disk: &Disk) -> Option<NonZeroU64> {
     disk.disk_bytes_per_second
         .and_then(|bytes| NonZeroU64::new(bytes.0))
 }
 
-/// As the flag says.
+/// Returns the segment size from the flag, or `default`.
 pub fn segment_bytes(disk: &Disk, default: u64) -> u64 {
     disk.segment_bytes.map_or(default, |bytes| bytes.0)
 }
 
-/// As the flags say.
+/// Returns the log retention settings from the flags.
 pub fn retention(disk: &Disk) -> queue_node::Retention {
     let usual = queue_node::Retention::default();
     queue_node::Retention {

@@ -1,4 +1,4 @@
-//! CA bundles in files.
+//! Tests of CA bundles stored in files.
 
 use std::fs;
 use std::time::{Duration, SystemTime};

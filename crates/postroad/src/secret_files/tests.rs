@@ -1,4 +1,4 @@
-//! Secrets as people save them.
+//! Tests of Secret files in the forms in which users save them.
 
 use std::fs;
 

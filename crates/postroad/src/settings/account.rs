@@ -1,4 +1,4 @@
-//! Flags of `postroad account` and of what logs in.
+//! Flags of `postroad account`, and the login flags of `postroad send`.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use clap::{ArgAction, Args, Subcommand};
 
 use super::{DATA_DEFAULT, Output};
 
-/// Letters of a name on Kubernetes at most (RFC 1123).
+/// Maximum length of a Kubernetes name (RFC 1123).
 const LABEL_BYTES_MAX: usize = 63;
 
 /// `postroad account`.
@@ -146,7 +146,7 @@ pub struct Login {
     pub tls_ca: Option<PathBuf>,
 }
 
-/// A name as Kubernetes takes it; it becomes a part of a file's name.
+/// Validates a Kubernetes-style name, which becomes part of a file name.
 pub(super) fn label(text: &str) -> Result<String, String> {
     let is_known = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     let good = text.bytes().all(is_known)

@@ -1,4 +1,4 @@
-//! What the command line says of clients' addresses.
+//! Flags that determine the source of client addresses.
 
 use clap::{Args, ValueEnum};
 use resource::ProxyNetworks;

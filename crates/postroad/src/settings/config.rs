@@ -1,4 +1,4 @@
-//! Flags of the commands about what is declared.
+//! Flags of `postroad apply`, `get` and `config`.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::{Connection, Output};
 
-/// Writes under this name unless told otherwise.
+/// The default config writer name.
 pub const DEFAULT_WRITER: &str = "apply";
 
 /// `postroad apply`.

@@ -1,4 +1,4 @@
-//! `postroad console`, and the console of `up`.
+//! Flags of `postroad console` and of the console of `up`.
 
 use std::error::Error;
 use std::net::SocketAddr;

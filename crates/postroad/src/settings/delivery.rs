@@ -1,4 +1,4 @@
-//! `postroad delivery`, and what `up` has in common with it.
+//! Flags of `postroad delivery`, some of which `up` shares.
 
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! `postroad dev`. Its addresses have variables of their own, so that those which are set for a
-//! real relay do not expose it.
+//! Flags of `postroad dev`. Its addresses use separate environment variables, so that those set for
+//! a real relay do not expose it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -8,7 +8,8 @@ use clap::Args;
 
 use super::listen_address;
 
-/// Apart from the directory of `up`, so that both can be tried in one place.
+/// The default data directory of `dev`. It differs from that of `up`, so that both can run in the
+/// same working directory.
 pub const DEV_DATA_DEFAULT: &str = "postroad-dev";
 
 /// Settings of `dev`.
@@ -60,8 +61,8 @@ pub struct Dev {
 }
 
 impl Dev {
-    /// Where STARTTLS is offered. A second instance with another `--listen` must not collide with
-    /// the first over a port that its user never named.
+    /// Returns the STARTTLS address. With a non-default `--listen` port it uses a free port, so
+    /// that a second instance does not collide with the first.
     pub fn starttls_address(&self) -> SocketAddr {
         let port = if self.listen.port() == 2525 { 2587 } else { 0 };
         self.tls_listen

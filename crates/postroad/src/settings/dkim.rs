@@ -1,4 +1,4 @@
-//! `postroad dkim`.
+//! Flags of `postroad dkim`.
 
 use std::path::PathBuf;
 

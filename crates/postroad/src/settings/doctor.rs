@@ -1,4 +1,4 @@
-//! `postroad doctor`.
+//! Flags of `postroad doctor`.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -52,7 +52,8 @@ pub struct Doctor {
     pub output: Output,
 }
 
-/// Also as it stands in logs and replies: in brackets, or as IPv4 within IPv6.
+/// Parses an IP address, also in the forms used in logs and replies: in brackets, or IPv4-mapped
+/// IPv6.
 fn address(text: &str) -> Result<IpAddr, String> {
     let bare = text.trim().trim_start_matches('[').trim_end_matches(']');
     let parsed = bare.strip_prefix("IPv6:").unwrap_or(bare).parse::<IpAddr>();

@@ -1,4 +1,4 @@
-//! `postroad edge`.
+//! Flags of `postroad edge`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Which items a command is about, as people write it.
+//! Flags that select the queue items that a command applies to.
 
 use std::str::FromStr;
 
@@ -29,7 +29,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Whether anything is left out.
+    /// Returns whether any condition is set.
     pub fn narrows(&self) -> bool {
         !self.messages.is_empty()
             || self.sender.is_some()
@@ -52,7 +52,7 @@ pub enum ItemState {
 }
 
 impl ItemState {
-    /// As the queue calls it.
+    /// Returns the state's name as the queue spells it.
     pub fn name(self) -> &'static str {
         match self {
             ItemState::Waiting => "Waiting",
@@ -62,12 +62,12 @@ impl ItemState {
     }
 }
 
-/// A message, or one item of it.
+/// A message id, optionally with the number of one of its queue items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MessageSelector {
-    /// The message.
+    /// The message id.
     pub message: Ulid,
-    /// Only this item of it.
+    /// The item number, or `None` for the whole message.
     pub item: Option<u32>,
 }
 
@@ -96,7 +96,7 @@ fn sender(text: &str) -> Result<String, String> {
     }
 }
 
-/// As the queue has it: with a domain in A-labels.
+/// Parses an address into the form that the queue stores, with the domain in A-labels.
 fn address(text: &str) -> Result<String, String> {
     let bare = text.trim();
     let bare = bare
@@ -116,7 +116,8 @@ fn address(text: &str) -> Result<String, String> {
     }
 }
 
-/// In lower case, as namespaces are. An empty name, as from a variable that is not set, would stand for all tenants.
+/// Parses a tenant name into lower case, like a namespace. Rejects an empty name, as from an unset
+/// variable, because it would match all tenants.
 pub(super) fn tenant(text: &str) -> Result<String, String> {
     match text.trim() {
         "" => Err("the name is empty; leave out --tenant to mean all tenants".into()),
@@ -126,7 +127,7 @@ pub(super) fn tenant(text: &str) -> Result<String, String> {
 
 pub(super) fn destination(text: &str) -> Result<String, String> {
     let bare = text.trim();
-    // An absolute name, as the DNS writes it.
+    // Accept an absolute DNS name with a trailing dot.
     let bare = bare.strip_suffix('.').unwrap_or(bare);
     match Host::parse(bare) {
         Ok(host) => Ok(host.destination().to_string()),

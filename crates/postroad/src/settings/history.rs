@@ -10,7 +10,7 @@ use mail::Mailbox;
 use super::filter::destination;
 use super::{Connection, Moment, Output};
 
-/// Messages in one trace at most: each takes a search of its own.
+/// Maximum messages per trace. Each needs its own search.
 const TRACED_MAX: i64 = 1_000;
 
 /// Which events. All conditions must hold.
@@ -120,9 +120,9 @@ pub struct Report {
 /// A value of `report --by`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Column {
-    /// The queue nodes keep sums by it.
+    /// A dimension that the queue nodes aggregate by.
     Stored(Dimension),
-    /// The command counts it from single events.
+    /// The sending account, which the command aggregates from individual events.
     Account,
 }
 
@@ -169,7 +169,7 @@ fn domain(text: &str) -> Result<String, String> {
     destination(text.strip_prefix('@').unwrap_or(text))
 }
 
-/// Events have domains in A-labels.
+/// Parses an address or `@DOMAIN`, converting the domain to A-labels as in events.
 fn address(text: &str) -> Result<String, String> {
     let text = events::trim_angle_brackets(text);
     if text.starts_with('@') {

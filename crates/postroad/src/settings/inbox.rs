@@ -1,4 +1,4 @@
-//! `postroad inbox`.
+//! Flags of `postroad inbox`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! `postroad init`.
+//! Flags of `postroad init`.
 
 use std::path::PathBuf;
 

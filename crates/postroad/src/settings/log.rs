@@ -1,4 +1,4 @@
-//! What edge and delivery nodes log of people.
+//! Flags that control how edge and delivery nodes log mail addresses.
 
 use clap::Args;
 use mail::AddressDetail;

@@ -1,7 +1,8 @@
-//! What the command line and the environment say. Every setting of a node has a flag and a variable `POSTROAD_*`; the flag
-//! wins.
+//! Settings from the command line and the environment. Every node setting has a flag and a
+//! `POSTROAD_*` variable; the flag takes precedence.
 //!
-//! No driver is used here: the program `gen` prints these commands and flags to `docs/reference/commands.md`.
+//! This module uses no runtime code, because `gen` compiles it to generate
+//! `docs/reference/commands.md`.
 
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -184,7 +185,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// It runs until it is told to stop, and logs what it does.
+    /// Returns whether the command is a long-running node that logs and runs until stopped.
     pub fn is_node(&self) -> bool {
         match self {
             Command::Dev(_)

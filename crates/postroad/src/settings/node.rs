@@ -1,4 +1,4 @@
-//! What nodes of several roles have in common.
+//! Flags shared by several node roles.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

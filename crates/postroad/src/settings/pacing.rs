@@ -72,7 +72,7 @@ pub struct Why {
     pub output: Output,
 }
 
-/// What `postroad why` is asked about.
+/// The subject of `postroad why`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Subject {
     /// A domain in A-labels, or an address literal.
@@ -109,7 +109,8 @@ impl FromStr for Subject {
     }
 }
 
-/// In lower case and A-labels. Providers' names have the form of a domain's label.
+/// Parses a provider, host or domain into lower case and A-labels. A provider name has the form of
+/// a domain label.
 fn provider(text: &str) -> Result<String, String> {
     // The host of a smart host or target may be an address without brackets.
     if let Ok(address) = text.trim().parse::<Ipv6Addr>() {
@@ -123,7 +124,7 @@ fn provider(text: &str) -> Result<String, String> {
     })
 }
 
-/// Never 0, which on the wire is a pause without an end.
+/// Parses a duration into milliseconds. Rejects 0, which on the wire means an indefinite pause.
 fn duration_ms(text: &str) -> Result<u64, String> {
     let span = text.trim().parse::<Span>();
     let duration = span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));

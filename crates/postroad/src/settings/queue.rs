@@ -1,4 +1,4 @@
-//! `postroad queue`, and what `up` has in common with it.
+//! Settings of `postroad queue`, including those shared with `up`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -142,7 +142,7 @@ pub enum InitialClusterState {
 }
 
 impl QueueNode {
-    /// The first nodes by id.
+    /// Returns the addresses of the initial cluster's nodes, keyed by node id.
     pub fn initial(&self) -> BTreeMap<u64, String> {
         self.initial_cluster
             .iter()

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum, value_parser};
 
 use super::{Connection, Output};
 
-/// The longest duration that `--days` takes: ten years, as for entries made by the rule.
+/// Maximum value of `--days`: ten years, the same limit as for automatic suppressions.
 pub const DAYS_MAX: i64 = 3_650;
 
 /// `postroad suppress`.

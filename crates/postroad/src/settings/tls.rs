@@ -1,4 +1,4 @@
-//! What the command line says of TLS with SMTP clients.
+//! Flags for TLS on SMTP listeners.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

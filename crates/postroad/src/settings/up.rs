@@ -1,4 +1,4 @@
-//! `postroad up`.
+//! Settings of `postroad up`.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -98,5 +98,6 @@ pub struct SmartHostRelay {
     pub sender_domains: Option<String>,
 }
 
-/// Where `up` keeps everything unless told otherwise: beside the user's files, easy to see and to remove.
+/// Default data directory of `up`. It is relative to the working directory, so it is easy to find
+/// and remove.
 pub const DATA_DEFAULT: &str = "postroad-data";

@@ -1,10 +1,10 @@
-//! Values of settings that have a form of their own.
+//! Parsers for setting values that have their own syntax.
 
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
 
-/// A number of octets, as `64MiB`, `20G` or `1048576`.
+/// A size in bytes, written as `64MiB`, `20G` or `1048576`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ByteSize(pub u64);
 
@@ -30,10 +30,11 @@ impl FromStr for ByteSize {
     }
 }
 
-/// Where to listen, as people write it: `127.0.0.1:2525`, `[::1]:2525`, `localhost:2525`; `:2525` and `*:2525` mean `[::]:2525`.
+/// Parses a listen address such as `127.0.0.1:2525`, `[::1]:2525` or `localhost:2525`. `:2525` and
+/// `*:2525` mean `[::]:2525`.
 ///
 /// # Errors
-/// What to write instead.
+/// Returns a message that shows the expected format.
 pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
     let text = text.trim();
     if let Ok(address) = text.parse() {
@@ -55,10 +56,10 @@ pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-/// Where another node is reached: `HOST:PORT`.
+/// Validates the `HOST:PORT` address of another node.
 ///
 /// # Errors
-/// An IPv6 address lacks its brackets, so its last group cannot be told from a port.
+/// Fails for an IPv6 address without brackets, whose last group could be mistaken for a port.
 pub fn remote_address(text: &str) -> Result<String, String> {
     let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
     if text.parse::<Ipv6Addr>().is_ok() || host.parse::<Ipv6Addr>().is_ok() {
@@ -94,12 +95,12 @@ impl fmt::Display for Listener {
     }
 }
 
-/// One of the first nodes: `ID=HOST:PORT`.
+/// A member of the initial cluster, written as `ID=HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialNode {
-    /// Its node id.
+    /// The node id.
     pub id: u64,
-    /// Where other replicas reach it.
+    /// The address at which other replicas reach this node.
     pub address: String,
 }
 

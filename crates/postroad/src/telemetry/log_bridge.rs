@@ -1,5 +1,6 @@
-//! Records of libraries that use the `log` facade. They go to `tracing`; fjall's errors also go to the metadata store, whatever
-//! `POSTROAD_LOG` says, because only they tell a full disk from a broken one.
+//! Forwards records from the `log` facade to `tracing`. Errors from fjall also go to the metadata
+//! store, regardless of `POSTROAD_LOG`, because only they distinguish a full disk from a broken
+//! one.
 
 use tracing_log::log::{self, Level, LevelFilter, Log, Metadata, Record};
 use tracing_log::{AsLog, LogTracer};

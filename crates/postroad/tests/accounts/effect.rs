@@ -1,4 +1,4 @@
-//! `postroad account` beside a node that reads the same directory.
+//! Tests of `postroad account` while a node reads the same directory.
 
 use std::fs;
 use std::process::Output;
@@ -12,7 +12,7 @@ fn files_of(place: &TestEnv) -> Files<'_> {
     Files { place, dir }
 }
 
-/// What the relay says to a login and a message.
+/// Logs in, sends a message and returns the command's output.
 fn send(place: &TestEnv, password: &str) -> String {
     let server = place.server().to_string();
     let mut command = place.command(&["send", "--server", &server, "--user", "web@default"]);

@@ -1,4 +1,4 @@
-//! `postroad account` as a person uses it, and accounts that are declared in the queue.
+//! End-to-end tests of `postroad account` and of accounts stored in the queue.
 
 #[cfg(target_os = "linux")]
 mod effect;
@@ -9,7 +9,7 @@ use std::process::{Output, Stdio};
 
 use crate::world::{Sink, TestEnv};
 
-/// Mail from it needs an account.
+/// A domain whose senders must log in with an account.
 const DOMAIN: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -22,7 +22,7 @@ fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&all).into_owned()
 }
 
-/// A place whose resources are not used by a process.
+/// A resource directory that no running process reads.
 struct Files<'a> {
     place: &'a TestEnv,
     dir: PathBuf,
@@ -41,7 +41,7 @@ impl Files<'_> {
         self.place.run(&[arguments, &files].concat())
     }
 
-    /// It must succeed.
+    /// Runs a command, asserts that it succeeds and returns its standard output.
     fn run_ok(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         assert!(
@@ -57,7 +57,7 @@ impl Files<'_> {
     }
 }
 
-/// What stands behind a word of the settings that are printed.
+/// Returns the value printed for the setting `name`.
 fn setting<'a>(settings: &'a str, name: &str) -> &'a str {
     let mut lines = settings.lines().filter_map(|line| line.strip_prefix(name));
     lines
@@ -78,7 +78,7 @@ fn an_account_is_made_changed_and_removed_in_its_file() {
     let file = files.read("account-web.yaml");
     assert!(password.len() >= 22 && !file.contains(&password), "{file}");
 
-    // Nothing is overwritten, and nothing written that nodes could not use.
+    // The command neither overwrites a file nor writes one that nodes could not use.
     let again = files.run(&add);
     assert_eq!(again.status.code(), Some(1));
     assert!(
@@ -96,7 +96,7 @@ fn an_account_is_made_changed_and_removed_in_its_file() {
     assert!(!files.dir.join("account-other.yaml").exists());
     assert_eq!(files.read("account-web.yaml"), file);
 
-    // What a person added stays.
+    // Manual edits are preserved.
     let own = file.replace(
         "spec:\n",
         "spec:\n  # The old shop.\n  limits: {messagesPerHour: 100}\n",

@@ -1,4 +1,4 @@
-//! `postroad queue ...` as a person or a script uses it.
+//! End-to-end tests of `postroad queue ...`.
 
 use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ mod waiting;
 
 const MESSAGE: &[u8] = b"Subject: waits\n\nx\n";
 
-/// Enough for a site to be left alone: so many connections fail in a row.
+/// Enough consecutive connection failures to make the delivery node back off from a host.
 pub const MESSAGES: usize = 6;
 
 fn combined_output(out: &Output) -> String {
@@ -24,7 +24,7 @@ fn combined_output(out: &Output) -> String {
     )
 }
 
-/// Until the delivery node leaves the host alone.
+/// Waits until the delivery node backs off from the host.
 pub fn wait_for_backoff(place: &TestEnv) {
     let is_dead =
         |line: &str| line.starts_with("postroad_dead_sites_total") && !line.ends_with(" 0");
@@ -38,7 +38,8 @@ pub fn wait_for_backoff(place: &TestEnv) {
     }
 }
 
-/// The host was back, and its mail waited for the end of a pause that nobody could see: up to ten minutes.
+/// A manual retry must skip the backoff, which could otherwise delay mail to a recovered host by up
+/// to ten minutes.
 #[test]
 fn manual_retry_skips_connection_backoff() {
     let port = free_port().unwrap();
@@ -52,7 +53,7 @@ fn manual_retry_skips_connection_backoff() {
     for item in waiting["items"].as_array().unwrap() {
         assert_ne!(item["reason"], "", "{item}");
     }
-    // Failed connections are tries too.
+    // Failed connections count as attempts.
     let tried = |item: &serde_json::Value| item["attempts"].as_u64() > Some(0);
     assert!(
         waiting["items"].as_array().unwrap().iter().any(tried),
@@ -66,7 +67,7 @@ fn manual_retry_skips_connection_backoff() {
     for _ in 0..MESSAGES {
         sink.next();
     }
-    // The shortest pause is longer.
+    // The shortest backoff is longer than this.
     assert!(
         started.elapsed() < Duration::from_secs(10),
         "{:?}",
@@ -128,7 +129,7 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
         combined_output(&dropped)
     );
 
-    // As `postroad queue list | head -1`, when `head` was quicker.
+    // Simulates `postroad queue list | head -1` where `head` exits first.
     let all: [&[&str]; 5] = [
         &["queue", "list"],
         &["queue", "summary", "-o", "json"],
@@ -148,7 +149,7 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
             "{arguments:?}: {}",
             combined_output(&out)
         );
-        // What it has to say beside its answer is the same.
+        // Standard error is the same as with an open pipe.
         assert_eq!(
             combined_output(&out),
             String::from_utf8_lossy(&baseline.stderr),
@@ -181,7 +182,7 @@ fn commands_say_that_a_killed_up_is_not_running() {
     let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
     assert!(json["nodes"][0]["error"].is_string(), "{json}");
 
-    // Without its lock file, a running `up` is still asked.
+    // Commands still reach a running `up` whose lock file is missing.
     let _up = place.up(&[]);
     std::fs::remove_file(place.data().join("LOCK")).unwrap();
     let summary = place.run(&["queue", "summary"]);
@@ -196,7 +197,7 @@ fn queue_commands_ignore_node_environment_variables() {
         ("POSTROAD_NODE_ID", "edge-1"),
     ] {
         let run = |arguments| place.command(arguments).env(name, value).output().unwrap();
-        // It gets as far as the data directory, which a variable names too.
+        // The command gets as far as the data directory, which is also set by a variable.
         let summary = combined_output(&run(&["queue", "summary"][..]));
         let expected = format!("{} holds none", place.data().display());
         assert!(summary.contains(&expected), "{summary}");

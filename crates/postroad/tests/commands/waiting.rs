@@ -1,4 +1,4 @@
-//! What commands say about mail that waits, and what they do to it.
+//! Tests of commands that inspect and act on waiting mail.
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -96,7 +96,7 @@ fn rate_limited_mail_is_listed_and_can_be_held_or_dropped() {
     }
     let parts = ["limited to 1 message an hour", "Waiting: 8 message(s)"];
     wait_for(&place, &["why", "slow.example"], &parts);
-    // The other entry for the same server has no limit.
+    // The other smart host entry for the same server has no limit.
     let other = combined_output(&place.run(&["why", "fast.example"]));
     assert!(other.contains("Held by: nothing\n"), "{other}");
     assert!(
@@ -126,7 +126,7 @@ fn rate_limited_mail_is_listed_and_can_be_held_or_dropped() {
 #[test]
 fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
     let closed = free_port().unwrap();
-    // It accepts connections and never greets.
+    // This server accepts connections but never sends a greeting.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent_port = silent.local_addr().unwrap().port();
     let place = relay(&host(closed, ""), &host(silent_port, ""));
@@ -173,7 +173,7 @@ fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
 
     let why_eve = || combined_output(&place.run(&["why", "Eve@else.example"]));
     assert!(!why_eve().contains("Suppressed"));
-    // A new queue takes entries only after it has raised its stored format.
+    // A new queue accepts suppressions only after it has upgraded its storage format.
     let suppress = |address: &str, tenant: &str| {
         let add = ["suppress", "add", address, "--tenant", tenant];
         wait_for(&place, &add, &["Suppressed:"]);

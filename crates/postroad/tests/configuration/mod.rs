@@ -1,11 +1,11 @@
-//! What the program says of its configuration, and what it goes by while that cannot be meant.
+//! Tests of config status reporting, and of the config used while the new one is invalid.
 
 use std::process::Output;
 use std::time::{Duration, Instant};
 
 use crate::world::{Sink, TestEnv};
 
-/// What takes longer does not come.
+/// Timeout for each wait in these tests.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn combined_output(output: &Output) -> String {
@@ -13,7 +13,7 @@ fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&all).into_owned()
 }
 
-/// Waits until readiness says so.
+/// Waits until the `/readyz` response contains `text`, and returns the response.
 fn wait_for_readyz(place: &TestEnv, text: &str) -> String {
     let until = Instant::now() + TIMEOUT;
     loop {
@@ -99,7 +99,7 @@ fn apply_and_get_report_actual_state() {
         combined_output(&got)
     );
 
-    // An empty directory is more often an accident than a wish.
+    // Pruning with an empty directory is usually a mistake.
     let empty = tempfile::tempdir().unwrap();
     let prune = [
         "apply",
@@ -164,7 +164,7 @@ fn both_status_commands_show_a_rejected_directory() {
             .contains(cause)
     );
 
-    // `apply` is not about that directory.
+    // `apply` is unaffected by the rejected directory.
     let other = TestEnv::new(9);
     let applied = place.run(&["apply", "-f", other.resources().to_str().unwrap()]);
     assert!(applied.status.success(), "{}", combined_output(&applied));

@@ -24,7 +24,7 @@ const QUESTIONS: [&str; 5] = [
 /// The id of the waiting message on that page.
 const WAITING: &str = "01MAP9FMHJERDD1QHNJXCXA2XB";
 
-/// The words of each line, with placeholders for what differs between runs.
+/// Splits each line into words and replaces values that differ between runs with placeholders.
 fn normalize_output(text: &str) -> Vec<Vec<&str>> {
     fn placeholder(word: &str) -> &str {
         match word.trim_end_matches([',', '.']).as_bytes() {
@@ -154,7 +154,7 @@ fn documented_history_queries_match_their_output() {
     );
 }
 
-/// Killed when dropped.
+/// A `log --follow` process that is killed on drop.
 struct Follower(Child);
 
 impl Drop for Follower {

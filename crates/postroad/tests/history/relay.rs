@@ -1,4 +1,5 @@
-//! A relay for example.com with a target for example.net and a smart host, and the server that plays all next hops.
+//! Test relay for example.com, with a target for example.net and a smart host, plus a mock server
+//! for all next hops.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -9,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use crate::world::TestEnv;
 
-/// A relay that is slower than this hangs.
+/// A relay that takes longer than this is considered hung.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// `days` is the retention of the history.
+/// Sets up the relay with a history retention of `days`.
 pub fn prepare(days: u32) -> TestEnv {
     let (target, smart_host) = (listen(), listen());
     let inbound = format!("inbound: {{targets: [{{host: 127.0.0.1, port: {target}}}]}}");
@@ -75,7 +76,7 @@ pub fn words(line: &str) -> Vec<&str> {
         .collect()
 }
 
-/// Repeats a command until it succeeds with the wanted output, and returns that.
+/// Repeats a command until it succeeds and `is_wanted` accepts its output. Returns that output.
 #[track_caller]
 pub fn until(place: &TestEnv, command: &str, is_wanted: impl Fn(&str) -> bool) -> String {
     let began = Instant::now();

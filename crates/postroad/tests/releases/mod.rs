@@ -1,4 +1,5 @@
-//! Data directories of earlier releases open whole: every acknowledged message arrives exactly once.
+//! Tests that data directories of earlier releases open without loss: every acknowledged message
+//! arrives exactly once.
 
 use std::collections::{HashMap, HashSet};
 use std::net::TcpListener;
@@ -10,7 +11,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 
 use crate::world::{Sink, TestEnv};
 
-/// Where the stored configuration sends the mail.
+/// The next hop in the stored configuration.
 const TARGET: &str = "127.0.0.1:24002";
 
 fn fixture_path(release: u32, name: &str) -> std::path::PathBuf {
@@ -19,7 +20,7 @@ fn fixture_path(release: u32, name: &str) -> std::path::PathBuf {
         .join(name)
 }
 
-/// Each message's id with what its sender was told; what had arrived already is left out.
+/// Maps each message id to the reply its sender got. Omits messages that were already delivered.
 fn sent(release: u32, name: &str) -> HashMap<String, String> {
     let got = std::fs::read_to_string(fixture_path(release, "up-stopped.got.txt")).unwrap();
     let got: HashSet<&str> = got
@@ -33,7 +34,7 @@ fn sent(release: u32, name: &str) -> HashMap<String, String> {
         .collect()
 }
 
-/// The id of a message whose body is what its sender sent.
+/// Verifies a message's body digest and returns its id.
 pub fn verified_message_id(message: &[u8]) -> String {
     let blank = message.windows(4).position(|four| four == b"\r\n\r\n");
     let (head, body) = message.split_at(blank.expect("a header ends") + 4);
@@ -93,7 +94,8 @@ fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &Sink) {
         assert_account_and_suppressions(&place);
     }
     assert!(up.stop().success());
-    // Messages whose senders got no reply may have arrived too. The next directory must not see them.
+    // Messages whose senders got no reply may have arrived too. The next directory must not see
+    // them.
     while !sink.is_silent_for(Duration::from_millis(200)) {}
 }
 

@@ -1,4 +1,4 @@
-//! Messages to several recipients, and what their senders hear of them.
+//! Tests of the DSNs sent for messages with several recipients.
 
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
@@ -13,7 +13,7 @@ const UNKNOWN: Behaviour = Behaviour {
     reject_with: Some("550 5.1.1 no such user"),
 };
 
-/// Hands in one message by these commands; each must be taken.
+/// Submits one message and asserts that every SMTP command is accepted.
 fn submit_message(place: &TestEnv, mail: &str, recipients: &[String]) {
     let mut socket = TcpStream::connect(place.server()).unwrap();
     let mut lines = BufReader::new(socket.try_clone().unwrap());
@@ -41,7 +41,7 @@ fn submit_message(place: &TestEnv, mail: &str, recipients: &[String]) {
     }
 }
 
-/// Each refused domain made a report of its own: thirty of them for one message.
+/// One message must cause one bounce, rather than one for each domain that rejects it.
 #[test]
 fn failures_at_many_domains_cause_one_bounce() {
     let (refuses, sender) = (MockHop::start(UNKNOWN), MockHop::start(PLAIN));
@@ -62,7 +62,7 @@ fn failures_at_many_domains_cause_one_bounce() {
     assert!(sender.is_silent_for(Duration::from_secs(2)));
 }
 
-/// The second one got 452, and clients do not send such a recipient again.
+/// The second recipient must not get a 452, because clients do not retry such a recipient.
 #[test]
 fn recipients_of_two_tenants_are_taken_in_one_transaction() {
     let (ours, theirs) = (MockHop::start(PLAIN), MockHop::start(PLAIN));
@@ -93,7 +93,8 @@ fn dsn_follows_the_notify_parameter() {
     ];
     let mail = "<alice@shop.example> RET=HDRS ENVID=order+2B7";
     submit_message(&place, mail, &to.map(String::from));
-    // The next hop offers no DSN, so it is the relay that tells (RFC 3461 section 5.2.2).
+    // The next hop does not offer DSN, so the relay sends the notification (RFC 3461 section
+    // 5.2.2).
     let report = sender.next().content;
     for line_text in [
         "\r\nOriginal-Envelope-Id: order+7\r\n",

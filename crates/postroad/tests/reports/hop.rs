@@ -1,11 +1,11 @@
-//! A mail server that offers, takes and refuses what a test says, and tells what it heard.
+//! A configurable mock SMTP server that records what it receives.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
-/// What a relay that is slower than this does, it does not do.
+/// How long to wait for a delivery attempt.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How the server behaves.
@@ -13,20 +13,20 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Behaviour {
     /// Offers 8BITMIME.
     pub eight_bit: bool,
-    /// Refuses every recipient with these words.
+    /// Rejects every recipient with this reply.
     pub reject_with: Option<&'static str>,
 }
 
-/// One attempt to give it a message.
+/// One delivery attempt, as recorded by the mock server.
 #[derive(Debug, Default)]
 pub struct RecordedAttempt {
-    /// What the client called itself.
+    /// The name that the client sent in EHLO.
     pub hello: String,
-    /// The whole command.
+    /// The full MAIL command.
     pub mail: String,
     /// The last RCPT command that was accepted.
     pub rcpt: String,
-    /// Empty where the recipient was refused.
+    /// The message content. Empty if the recipient was rejected.
     pub content: String,
 }
 
@@ -43,7 +43,7 @@ impl MockHop {
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 let sender = sender.clone();
-                // A client that goes away ends only its own thread.
+                // A client that disconnects ends only its own thread.
                 std::thread::spawn(move || serve_session(socket, behaviour, &sender));
             }
         });
@@ -119,7 +119,7 @@ fn serve_session(
     }
 }
 
-/// The next line without its end; `None`: there is none.
+/// Reads the next line without its CRLF. Returns `None` if there is no complete line.
 pub fn line(lines: &mut impl BufRead) -> Option<String> {
     let mut line = Vec::new();
     lines.read_until(b'\n', &mut line).ok()?;

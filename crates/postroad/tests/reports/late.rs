@@ -28,7 +28,7 @@ struct Relay {
 }
 
 impl Relay {
-    /// Also gives the signed return path of a message to Bob.
+    /// Starts the relay. Also returns the signed return path of a message to Bob.
     fn start(home: Behaviour) -> (Relay, Up, String) {
         let (remote, home) = (MockHop::start(PLAIN), MockHop::start(home));
         let place = TestEnv::new(remote.port);
@@ -38,7 +38,7 @@ impl Relay {
             "shop",
             &shop.replace("inbound:", &format!("outbound: {outbound}, inbound:")),
         );
-        // Nothing is looked up outside, whatever goes wrong.
+        // The smart host prevents external DNS lookups, even if the test goes wrong.
         let pool = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}";
         place.declare(
             "pool",
@@ -53,7 +53,7 @@ impl Relay {
             remote,
             home,
         };
-        // A new cluster first raises its stored format.
+        // A new cluster must first upgrade its storage format.
         let mut path = String::new();
         eventually("a signed return path", || {
             path = relay.send(SENDER);
@@ -62,19 +62,19 @@ impl Relay {
         (relay, up, path)
     }
 
-    /// Sends to Bob, and gives the return path that his server sees.
+    /// Sends a message to Bob and returns the return path that his server sees.
     fn send(&self, from: &str) -> String {
         submit(&self.place, from, BOB, ORIGINAL);
         let attempt = self.remote.next();
         attempt.mail.split(['<', '>']).nth(1).unwrap().to_owned()
     }
 
-    /// Brings a message without a right to relay. A report about it would reach `remote`.
+    /// Submits a message from a sender that may not relay. A bounce for it would reach `remote`.
     fn submit_external(&self, to: &str, content: &str) {
         submit(&self.place, "victim@example.com", to, content);
     }
 
-    /// The reply codes that such a client gets for these recipients.
+    /// Returns the RCPT reply codes that a sender that may not relay gets for these recipients.
     fn codes(&self, recipients: &[&str]) -> String {
         let mut socket = TcpStream::connect(self.place.server()).unwrap();
         let mut lines = BufReader::new(socket.try_clone().unwrap());
@@ -109,7 +109,7 @@ impl Relay {
         eventually(&wanted, || self.place.get("/metrics").contains(&wanted));
     }
 
-    /// Kind and recipient of the events of these kinds.
+    /// Returns the kind and recipient of each event of the given kinds.
     fn events(&self, kinds: &[Kind]) -> Vec<String> {
         let data = self.place.data();
         let up: serde_json::Value =

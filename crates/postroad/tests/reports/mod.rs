@@ -1,4 +1,4 @@
-//! What the relay calls itself to the world, and the reports that it sends.
+//! Tests of the relay's hostname and of the DSNs that it sends.
 
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
@@ -20,7 +20,7 @@ const REFUSES: Behaviour = Behaviour {
     reject_with: Some("550 5.1.1 kein Postfach für diesen Namen"),
 };
 
-/// Mail to `domain` goes to this server.
+/// Returns a `RelayDomain` resource that routes mail for `domain` to `hop`.
 fn domain(domain: &str, hop: &MockHop) -> String {
     let (name, port) = (domain.replace('.', "-"), hop.port);
     format!(
@@ -29,7 +29,7 @@ fn domain(domain: &str, hop: &MockHop) -> String {
     )
 }
 
-/// Hands in a message, and gives the greeting and the id under which it is queued.
+/// Submits a message and returns the server's greeting and the queue id.
 fn submit(place: &TestEnv, from: &str, to: &str, content: &str) -> (String, String) {
     let mut socket = TcpStream::connect(place.server()).unwrap();
     let mut lines = BufReader::new(socket.try_clone().unwrap());
@@ -64,7 +64,7 @@ const POOLS: &str = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmeta
                      apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {name: edge}\n\
                      spec: {hostname: smtp.shop.example}\n---\n";
 
-/// They were read and not used, and next hops refused the container's name for good.
+/// Pool hostnames must be used, because next hops permanently reject a container's name.
 #[test]
 fn pool_hostnames_from_files_are_used() {
     let hop = MockHop::start(PLAIN);
@@ -105,7 +105,8 @@ fn a_cluster_has_one_name_for_greeting_hello_and_reports() {
     }
 }
 
-/// The report quoted an umlaut, so it wanted 8BITMIME, and nobody ever learned that the message was refused.
+/// A bounce that quotes non-ASCII text must not require 8BITMIME, or the sender would never learn
+/// of the failure.
 #[test]
 fn bounce_never_requires_8bitmime() {
     let (refuses, sender) = (MockHop::start(REFUSES), MockHop::start(PLAIN));
@@ -114,7 +115,7 @@ fn bounce_never_requires_8bitmime() {
     let _up = place.up(&["--hostname", "15b0717dc4c2"]);
     let content = format!("Subject: Grüße {}\r\nX: \u{1F4EC}\r\n", "ü".repeat(400));
     submit(&place, "a@shop.example", "b@example.com", &content);
-    // No name: the address, and a domain of the tenant.
+    // Without a usable hostname, the relay uses its IP address and a domain of the tenant.
     assert_eq!(refuses.next().hello, "[127.0.0.1]");
     let report = sender.next();
     assert!(!report.mail.contains("BODY=8BITMIME"), "{}", report.mail);
@@ -139,7 +140,7 @@ fn undeliverable_bounce_logs_warning_with_both_ids() {
     let _up = place.up(&[]);
     let (_, id) = submit(&place, "a@shop.example", "b@example.com", "Subject: x\r\n");
     assert_eq!(id.len(), 26);
-    // The message, and then the report on it.
+    // First the message, then its bounce.
     refuses.next();
     sender.next();
     let lost = || {
@@ -166,7 +167,7 @@ fn undeliverable_bounce_logs_warning_with_both_ids() {
     );
 }
 
-/// The relay took the mail, and told senders who had sent nothing that there was nobody.
+/// Accepting such mail would send bounces to forged senders.
 #[test]
 fn call_forward_rejects_unknown_recipient() {
     let hop = MockHop::start(REFUSES);

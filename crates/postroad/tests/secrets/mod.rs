@@ -1,16 +1,16 @@
-//! What must not be read by others: files of the data directory, and keys, in whatever the program says.
+//! Tests that the data directory is private and that output never contains keys.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use crate::world::{Sink, TestEnv};
 
-/// The body of a key that was made for this test.
+/// The body of a key generated for this test.
 const KEY: &str = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
-/// So many characters of a key in a row are a part of it, and no chance.
+/// A match of this many consecutive key characters is a leak rather than a coincidence.
 const LEAK_LENGTH: usize = 8;
 
-/// All files and directories below, with the directory itself.
+/// Returns `dir` and all files and directories below it.
 fn tree(dir: &Path) -> Vec<PathBuf> {
     let mut found = vec![dir.to_owned()];
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
@@ -22,7 +22,7 @@ fn tree(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// What others may do something with.
+/// Returns the paths that grant any permission to group or others.
 fn non_private_paths(dir: &Path) -> Vec<PathBuf> {
     let is_open =
         |path: &PathBuf| std::fs::metadata(path).is_ok_and(|found| found.mode() & 0o077 != 0);
@@ -42,7 +42,7 @@ fn data_directory_is_private_regardless_of_umask() {
     assert_eq!(non_private_paths(&place.data()), [] as [PathBuf; 0]);
     assert!(up.stop().success());
 
-    // As an earlier version left it.
+    // Simulate the permissions that an earlier version left.
     for path in tree(&place.data()) {
         let mode = if path.is_dir() { 0o755 } else { 0o644 };
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
@@ -108,7 +108,7 @@ fn key_errors_name_the_file_and_never_leak_the_key() {
             ),
         }
     }
-    // The key where its file's name belongs, where a list does, and as the name of a field.
+    // Put the key in place of a secret name, a list, a selector and a field name.
     for keys in [
         format!("[{{selector: s1, secretName: {KEY}}}]"),
         format!("{pem:?}"),
@@ -118,7 +118,7 @@ fn key_errors_name_the_file_and_never_leak_the_key() {
         declare(&keys);
         output();
     }
-    // On the command line.
+    // Pass the key on the command line.
     for arguments in [
         &["apply", "-f", KEY][..],
         &["apply", "-f", &pem],
@@ -134,7 +134,7 @@ fn key_errors_name_the_file_and_never_leak_the_key() {
     }
 }
 
-/// What a command said, which has no part of the key.
+/// Asserts that a command's output contains no part of the key, and returns the output.
 fn assert_no_key_leak(command: &str, output: &[u8]) -> String {
     let output = String::from_utf8_lossy(output).into_owned();
     for run in KEY.as_bytes().windows(LEAK_LENGTH) {

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use super::relay::{Relay, SENDER, eventually};
 
-/// What a command that must succeed writes to standard error.
+/// Runs a command, asserts that it succeeds and returns its standard error.
 fn warnings(relay: &Relay, command: &str) -> String {
     let out = relay.place.run(&command.split(' ').collect::<Vec<_>>());
     assert!(out.status.success(), "{command}: {out:?}");

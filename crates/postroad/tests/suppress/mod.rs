@@ -1,4 +1,4 @@
-//! The suppression list, through the real program.
+//! End-to-end tests of the suppression list.
 
 mod domains;
 mod relay;
@@ -26,7 +26,7 @@ fn a_suppressed_recipient_is_reported_and_the_others_get_the_message() {
     let check = || {
         relay.send(SENDER, "BOB@[127.0.0.1],eve@[127.0.0.1]");
         assert_eq!(relay.receive().0, "eve@[127.0.0.1]");
-        // The report arrives although the sender is on the list.
+        // The bounce arrives even though the sender is suppressed.
         let report = relay.next_bounce();
         assert!(
             report.contains("suppression list because the recipient unsubscribed"),
@@ -42,7 +42,7 @@ fn a_suppressed_recipient_is_reported_and_the_others_get_the_message() {
     let _up = relay.restart();
     check();
 
-    // One report covers both failures.
+    // One bounce covers both failures.
     relay.send(SENDER, "bob@[127.0.0.1],gone@[127.0.0.1]");
     let report = relay.next_bounce();
     assert!(

@@ -1,4 +1,5 @@
-//! A relay for example.com whose outbound mail goes to `[127.0.0.1]`, and the mail server behind it.
+//! A relay for example.com whose outbound mail goes to `[127.0.0.1]`, and the mail server behind
+//! it.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -11,12 +12,12 @@ use serde_json::Value;
 
 use crate::world::{TestEnv, Up};
 
-/// A relay that is slower than this hangs.
+/// A relay that takes longer than this is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub const SENDER: &str = "app@example.com";
 
-/// The recipients of a message with commas between them, and its content on one line.
+/// A message's comma-separated recipients, and its content on one line.
 type Received = (String, String);
 
 pub struct Relay {
@@ -47,7 +48,8 @@ impl Relay {
         }
     }
 
-    /// Returns when every shard takes entries: a new cluster first has to raise its stored format.
+    /// Starts the relay and waits until every shard accepts suppressions. A new cluster must first
+    /// upgrade its storage format.
     pub fn up(&self) -> Up {
         let up = self.restart();
         let rows: Vec<String> = (0..40).map(|n| format!("{n}@else.example")).collect();
@@ -72,7 +74,7 @@ impl Relay {
         path.to_str().unwrap().to_owned()
     }
 
-    /// The output of a command that must succeed.
+    /// Runs a command, asserts that it succeeds and returns its standard output.
     pub fn run(&self, command: &str) -> String {
         let out = self.place.run(&command.split(' ').collect::<Vec<_>>());
         assert!(out.status.success(), "{command}: {out:?}");
@@ -98,7 +100,7 @@ impl Relay {
             .expect("a message arrives")
     }
 
-    /// The next message, which must be for the sender.
+    /// Returns the next message, which must be a bounce to the sender.
     pub fn next_bounce(&self) -> String {
         let (to, content) = self.receive();
         assert_eq!(to, SENDER, "{content}");
@@ -125,7 +127,7 @@ pub fn eventually(mut is_done: impl FnMut() -> bool) {
     }
 }
 
-/// Knows every recipient but `gone@`.
+/// Serves one SMTP session, accepting every recipient except `gone@`.
 fn serve(mut socket: &TcpStream, sender: &mpsc::Sender<Received>) -> Option<()> {
     let mut lines = BufReader::new(socket).lines().map_while(Result::ok);
     let mut say = |text: &str| socket.write_all(format!("{text}\r\n").as_bytes()).ok();

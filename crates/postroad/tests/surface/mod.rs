@@ -1,5 +1,5 @@
-//! What earlier releases offered is still there: commands, flags, variables, resource fields, chart
-//! values, gRPC and metrics. `release-N.json` lists it for each release.
+//! Backward compatibility tests for commands, flags, variables, resource fields, chart values, gRPC
+//! and metrics. `release-N.json` lists those of each release.
 
 mod wire;
 
@@ -13,7 +13,8 @@ use serde_json::Value;
 
 #[derive(Deserialize)]
 struct Surface {
-    /// By command: its flags, its variables, and with `=` before them the words that flags take.
+    /// For each command: its flags, its environment variables, and its flag values prefixed with
+    /// `=`.
     commands: BTreeMap<String, Vec<String>>,
     resources: Vec<String>,
     values: Vec<String>,
@@ -21,7 +22,7 @@ struct Surface {
     metrics: Vec<String>,
 }
 
-/// One part of the lists of all releases.
+/// Collects one section from the lists of all releases.
 fn from_all_releases<T: IntoIterator>(part: fn(Surface) -> T) -> Vec<T::Item> {
     [
         include_str!("release-1.json"),
@@ -37,7 +38,7 @@ fn checkout() -> PathBuf {
     here.ancestors().nth(2).unwrap().to_owned()
 }
 
-/// What is missing of `wanted`.
+/// Returns the entries of `wanted` that are not in `current`.
 fn missing(wanted: &[String], current: &BTreeSet<String>) -> Vec<String> {
     let missing = wanted.iter().filter(|one| !current.contains(*one));
     missing.cloned().collect()
@@ -73,7 +74,8 @@ fn every_field_and_word_of_resources_of_each_release_is_known() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// The paths of a schema: `.name` for a field, `[]` for what a list has, `=word` for a word that is taken.
+/// Collects the paths of a schema: `.name` for a field, `[]` for list items and `=word` for an enum
+/// value.
 fn fields(schema: &Value, path: &str, into: &mut BTreeSet<String>) {
     into.insert(path.to_owned());
     for word in schema["enum"].as_array().into_iter().flatten() {
@@ -129,7 +131,7 @@ fn every_metric_of_each_release_is_written() {
     assert!(missing.is_empty(), "{missing:?}");
 }
 
-/// All sources of programs below `directory`.
+/// Appends all non-test Rust sources below `directory` to `into`.
 fn read_all(directory: &Path, into: &mut String) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();

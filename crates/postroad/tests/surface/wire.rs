@@ -1,10 +1,12 @@
-//! What of a `.proto` file counts on the wire: numbers and types of fields, numbers of words, names of calls.
+//! Extracts the wire-relevant parts of a `.proto` file: field numbers and types, enum value numbers
+//! and RPC names.
 
 use std::collections::BTreeSet;
 
-/// Adds `Message: LABEL TYPE = NUMBER`, `Enum: WORD = NUMBER` and `rpc Service.Call` for each in `text`.
+/// Adds `Message: LABEL TYPE = NUMBER`, `Enum: WORD = NUMBER` and `rpc Service.Call` for each in
+/// `text`.
 pub fn read(text: &str, into: &mut BTreeSet<String>) {
-    // What is open: its keyword and its name.
+    // The keyword and name of each open block.
     let mut open: Vec<(&str, &str)> = Vec::new();
     for line in text.lines() {
         let code = line.split("//").next().unwrap_or_default();

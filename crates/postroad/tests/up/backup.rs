@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 
 use crate::world::{Sink, TestEnv};
 
-/// Retries, because a new queue takes suppressions only after it has raised its stored format.
+/// Retries a command until it succeeds. A new queue accepts suppressions only after it has upgraded
+/// its storage format.
 #[track_caller]
 fn succeed(place: &TestEnv, arguments: &[&str]) -> String {
     let deadline = Instant::now() + Duration::from_secs(60);

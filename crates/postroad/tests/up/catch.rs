@@ -69,7 +69,7 @@ fn submit(place: &TestEnv, to: &str, header: &str) {
     assert!(replies.contains("queued as"), "{replies}");
 }
 
-/// The status and the body.
+/// Sends an HTTP GET request and returns the status code and body.
 fn get(web: &str, login: &str, path: &str) -> (String, String) {
     let headers = format!("Host: localhost\r\nAuthorization: Basic {login}");
     let request = format!("GET {path} HTTP/1.0\r\n{headers}\r\n\r\n");

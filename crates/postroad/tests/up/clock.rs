@@ -8,7 +8,8 @@ use crate::world::{Sink, TestEnv};
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Adds one day for each byte of the file that `DAYS_AHEAD` names.
+/// C source of the preloaded library. It advances the clock by one day for each byte of the file
+/// named by `DAYS_AHEAD`.
 const LIBRARY: &str = r#"
 #include <stdlib.h>
 #include <sys/stat.h>
@@ -54,7 +55,8 @@ fn run(place: &TestEnv, command: &str) -> String {
     }
 }
 
-/// Logs and history are written in the background.
+/// Polls until the result of `read` contains `text`. Logs and history are written in the
+/// background.
 #[track_caller]
 fn wait_for(text: &str, read: impl Fn() -> String) {
     let until = Instant::now() + Duration::from_secs(60);
@@ -72,7 +74,7 @@ fn send(place: &TestEnv, to: &str) {
     );
 }
 
-/// Days from now to the time of this field of the first queued item, rounded.
+/// Returns the rounded number of days until the timestamp in `field` of the first queue item.
 fn days_until(place: &TestEnv, field: &str) -> u64 {
     let at_ms = crate::list(place, &[])["items"][0][field].as_u64().unwrap();
     let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
@@ -107,7 +109,7 @@ fn a_start_with_the_clock_ahead_deletes_nothing() {
 fn clock_correction_needs_no_restart() {
     let sink = Sink::start();
     let place = place_with_clock(sink.port);
-    // The first start, so the certificates and cluster time begin in the future.
+    // This is the first start, so the certificates and cluster time begin in the future.
     set_ahead(&place, 400);
     let _up = place.up(&[]);
     set_ahead(&place, 0);

@@ -1,4 +1,4 @@
-//! Who gets into the console of `postroad console` and of `up`.
+//! Login tests for the web console of `postroad console` and `up`.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::world::{Sink, TestEnv};
 
-/// Killed when dropped.
+/// A child process that is killed on drop.
 struct Running(Child);
 
 impl Drop for Running {

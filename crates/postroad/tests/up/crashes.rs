@@ -1,4 +1,5 @@
-//! A message during whose delivery `up` dies again and again is held, and only that one.
+//! Tests that a message whose delivery repeatedly crashes `up` is held, and that no other message
+//! is.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -9,7 +10,7 @@ use crate::world::{Sink, TestEnv};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Reports each recipient, and never answers it.
+/// Serves an SMTP session that forwards each RCPT command to the test and never replies to it.
 fn stall(mut socket: &TcpStream, sender: &mpsc::Sender<String>) -> Option<()> {
     socket.write_all(b"220 next.example\r\n").ok()?;
     for line in BufReader::new(socket).lines().map_while(Result::ok) {
@@ -52,7 +53,7 @@ fn a_message_that_keeps_crashing_up_is_held() {
     let until = Instant::now() + TIMEOUT;
     let retry = ["queue", "retry", "--state", "waiting", "--yes"];
     for _ in 0..3 {
-        // After the second crash both would wait for five minutes.
+        // After the second crash, both messages would wait for five minutes.
         while recipients.recv_timeout(Duration::from_millis(300)).is_err() {
             assert!(Instant::now() < until, "it is not tried: {}", place.log());
             place.run(&retry);

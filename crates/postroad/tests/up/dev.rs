@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Killed when dropped.
+/// A child process that is killed on drop.
 pub struct Running(pub Child);
 
 impl Drop for Running {
@@ -32,7 +32,8 @@ fn stdout(dir: &Path, arguments: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Sends `input` and returns all that the server says. An SMTP server greets first.
+/// Sends `input` and returns the server's whole output. With `is_smtp`, waits for the greeting
+/// first.
 pub fn exchange(address: &str, is_smtp: bool, input: &str) -> String {
     let mut socket = BufReader::new(TcpStream::connect(address).unwrap());
     socket.get_ref().set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -81,7 +82,8 @@ fn dev_catches_all_mail_and_fails_on_demand() {
     };
 
     assert!(exchange(tls, true, "EHLO app\r\nQUIT\r\n").contains("STARTTLS"));
-    // The login is "a" with the password "b". The literal would be delivered to without DNS.
+    // Logs in as "a" with the password "b". Mail to the address literal could be delivered without
+    // DNS.
     let replies = exchange(
         &smtp,
         true,

@@ -1,4 +1,5 @@
-//! From `postroad init`, or from variables alone, to a message at a provider.
+//! Tests delivery through a provider, configured by `postroad init` or by environment variables
+//! alone.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -188,7 +189,8 @@ fn ctrl_c_at_the_password_prompt_turns_echo_on_again() {
     assert!(!dir.path().join("postroad-config").exists(), "{screen}");
 }
 
-/// util-linux's `script` provides the terminal. `timeout` ends a dialogue that is stuck.
+/// Runs a shell command on a terminal provided by util-linux's `script`. `timeout` ends a stuck
+/// dialog.
 fn on_terminal(shell: &str, dir: &Path) -> Child {
     Command::new("timeout")
         .args(["60", "script", "-qefc", shell, "/dev/null"])

@@ -25,7 +25,7 @@ fn looped_mail_does_not_gain_relay_rights() {
         let sent = place.run(&["send", "--from", from, "--to", to, "--server", &server]);
         assert!(sent.status.success(), "{sent:?}");
     }
-    // A client at the same address keeps its rights.
+    // A regular client at the same IP address can still relay.
     assert!(String::from_utf8_lossy(&sink.next()).contains("x@a.example"));
     let until = Instant::now() + Duration::from_secs(30);
     while !list(&place, &[]).to_string().contains("this relay itself") {

@@ -1,4 +1,4 @@
-//! `caSecretName`, from the files of a Secret to deliveries and recipient checks.
+//! Tests that `caSecretName` applies to deliveries and recipient checks.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 
 use crate::world::{Sink, TestEnv};
 
-/// Writes a certificate for 127.0.0.1 into `dir`, and returns that of its CA.
+/// Writes a certificate for 127.0.0.1 into `dir` and returns its CA's certificate.
 pub fn issue(dir: &Path) -> String {
     let mut params = CertificateParams::default();
     params
@@ -25,7 +25,7 @@ pub fn issue(dir: &Path) -> String {
     ca.pem()
 }
 
-/// Declares a domain in a file of its own. `TestEnv::new` calls that of example.com `domain`.
+/// Declares a domain in its own file. `TestEnv::new` names the file for example.com `domain`.
 fn declare(place: &TestEnv, name: &str, domain: &str, inbound: &str) {
     let resource = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\n\
@@ -34,7 +34,7 @@ fn declare(place: &TestEnv, name: &str, domain: &str, inbound: &str) {
     place.declare(name, &resource);
 }
 
-/// Whether the relay accepts a message to this recipient, and what `send` printed.
+/// Sends a message. Returns whether the relay accepted it, and the output of `send`.
 fn try_send(place: &TestEnv, to: &str) -> (bool, String) {
     let server = place.server().to_string();
     let mut command = place.command(&["send", "--from", "a@elsewhere.example", "--to", to]);
@@ -100,7 +100,8 @@ fn private_ca_target_works_once_its_secret_exists() {
         assert!(Instant::now() < until, "{output}");
         std::thread::sleep(Duration::from_millis(50));
     }
-    // This domain names no Secret, so its edge cannot ask the same server, and accepts everyone.
+    // This domain names no CA Secret, so the edge cannot verify recipients with the target and
+    // accepts them all.
     let (accepted, output) = try_send(&place, "eve@other.example");
     assert!(accepted, "{output}");
 }

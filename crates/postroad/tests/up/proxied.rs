@@ -1,11 +1,11 @@
-//! Who may relay behind a proxy: the flags, and the same from an EdgePool.
+//! Tests of relay permissions behind a proxy, configured by flags or by an EdgePool.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use crate::world::{Sink, TestEnv};
 
-/// The tests' own address lies in the permitted network, as that of a balancer often does.
+/// The test's own address is in the permitted network, as a load balancer's often is.
 const DOMAIN: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -19,7 +19,7 @@ metadata: {name: edge}
 spec: {clientAddress: ProxyProtocol, proxyProtocol: {trustedNetworks: [127.0.0.1/32]}}
 ";
 
-/// The reply to the recipient, or the one before it that was no good.
+/// Returns the reply to RCPT, or the first failure reply before it.
 fn recipient(server: SocketAddr, header: &str) -> String {
     let socket = TcpStream::connect(server).unwrap();
     let mut replies = BufReader::new(socket);

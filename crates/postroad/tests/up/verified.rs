@@ -1,11 +1,12 @@
-//! `inbound.verification`, from a file to the reply, by the name servers that `up` is given.
+//! End-to-end test of `inbound.verification`, using the name servers configured for `up`.
 
 use std::io::Write;
 use std::process::Stdio;
 
 use crate::world::{Sink, TestEnv};
 
-/// What the client is told of a message that pretends to be of a domain whose policy is `reject`.
+/// Sends a message forged from a domain with the DMARC policy `reject`, and returns the client's
+/// output.
 fn forge(place: &TestEnv, to: &str) -> String {
     let mut command = place.command(&["send", "--stdin", "--from", "a@strict.example"]);
     let server = place.server().to_string();

@@ -1,5 +1,5 @@
-//! A data directory of version 4 of the state machine, opened by this program: its mail arrives whole, with the reports that its
-//! sender asked for, and the newest version comes into force.
+//! Tests opening a data directory of state machine version 4. Its mail must arrive intact with the
+//! requested DSNs, and the newest version must become active.
 
 use std::collections::BTreeSet;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! A `postroad up` in a directory of its own, and the mail server behind it.
+//! Test harness: a `postroad up` process in a temporary directory, and a mock next hop.
 
 mod names;
 
@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 
 use free_port::free_port;
 
-/// A process that is slower than this hangs.
+/// A process that takes longer than this is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A mail server that takes everything, and hands on each message's content as it came, dots unstuffed.
+/// A mock SMTP server that accepts all mail and records each message's content, with dot-stuffing
+/// removed.
 pub struct Sink {
     pub port: u16,
     messages: mpsc::Receiver<Vec<u8>>,
@@ -31,7 +32,7 @@ impl Sink {
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 let sender = sender.clone();
-                // A client that goes away ends only its own thread.
+                // A client that disconnects ends only its own thread.
                 std::thread::spawn(move || serve_session(socket, &sender));
             }
         });
@@ -86,17 +87,17 @@ fn line(lines: &mut impl BufRead) -> Option<Vec<u8>> {
     (!line.is_empty()).then_some(line)
 }
 
-/// A data directory and resources; the process that uses them comes and goes.
+/// A data directory and resource directory that outlive the processes using them.
 pub struct TestEnv {
     pub dir: tempfile::TempDir,
-    /// More environment variables for `up`.
+    /// Extra environment variables for `up`.
     pub env: Vec<(&'static str, PathBuf)>,
     smtp: u16,
     http: u16,
 }
 
 impl TestEnv {
-    /// Mail to example.com goes to `target_port` on loopback.
+    /// Creates an environment that routes mail for example.com to `target_port` on loopback.
     pub fn new(target_port: u16) -> TestEnv {
         let dir = tempfile::tempdir().unwrap();
         let resources = dir.path().join("resources");
@@ -115,18 +116,18 @@ impl TestEnv {
         }
     }
 
-    /// Where mail is accepted.
+    /// Returns the relay's SMTP address.
     pub fn server(&self) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], self.smtp))
     }
 
-    /// Writes one more file of resources.
+    /// Writes the resource file `name`.yaml.
     pub fn declare(&self, name: &str, resources: &str) {
         let file = self.dir.path().join(format!("resources/{name}.yaml"));
         std::fs::write(file, resources).unwrap();
     }
 
-    /// The directory of `-f`.
+    /// Returns the resource directory passed to `-f`.
     pub fn resources(&self) -> PathBuf {
         self.dir.path().join("resources")
     }
@@ -135,7 +136,7 @@ impl TestEnv {
         self.dir.path().join("data")
     }
 
-    /// What the processes have logged.
+    /// Returns the log output of all `up` processes so far.
     pub fn log(&self) -> String {
         std::fs::read_to_string(self.log_path()).unwrap()
     }
@@ -144,13 +145,13 @@ impl TestEnv {
         self.dir.path().join("log")
     }
 
-    /// Starts `up` with this place's resources and waits until it says that it accepts mail.
+    /// Starts `up` with the resource directory and waits until it accepts mail.
     pub fn up(&self, more: &[&str]) -> Up {
         let resources = self.resources();
         self.start(&[&["-f", resources.to_str().unwrap()], more].concat())
     }
 
-    /// The same with what is declared in its queue.
+    /// Starts `up` without `-f`, so it uses the config stored in its queue.
     pub fn up_without_files(&self) -> Up {
         self.start(&[])
     }
@@ -174,7 +175,7 @@ impl TestEnv {
             .args(["--admin-listen", &format!("127.0.0.1:{}", self.http)])
             .args(["--segment-bytes", "4MiB"])
             .args(more)
-            // As in its image: a machine without CA certificates.
+            // Simulate the container image, which has no CA certificates.
             .env("SSL_CERT_FILE", "/nowhere")
             .env("SSL_CERT_DIR", "/nowhere")
             .env("POSTROAD_RESOLVER", names::NAME_SERVER.to_string())
@@ -194,12 +195,12 @@ impl TestEnv {
         up
     }
 
-    /// Runs an administration command of this place.
+    /// Runs an admin command against this data directory.
     pub fn run(&self, arguments: &[&str]) -> Output {
         self.command(arguments).output().unwrap()
     }
 
-    /// An administration command of this place.
+    /// Builds an admin command for this data directory.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_postroad"));
         command
@@ -226,7 +227,7 @@ impl TestEnv {
         assert!(stdout.contains("250 2.0.0"), "{stdout}");
     }
 
-    /// What `path` is over HTTP, with its head.
+    /// Sends an HTTP GET to the admin port and returns the response with its headers.
     pub fn get(&self, path: &str) -> String {
         let mut socket = TcpStream::connect(("127.0.0.1", self.http)).unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
@@ -245,7 +246,7 @@ impl Up {
         self.0.id()
     }
 
-    /// SIGTERM, and how it ended.
+    /// Sends SIGTERM and returns the exit status.
     pub fn stop(mut self) -> ExitStatus {
         let pid = rustix::process::Pid::from_child(&self.0);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
@@ -259,7 +260,7 @@ impl Up {
         }
     }
 
-    /// SIGKILL.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(mut self) {
         self.0.kill().unwrap();
         self.0.wait().unwrap();
@@ -273,7 +274,7 @@ impl Drop for Up {
     }
 }
 
-/// The content after the trace headers that the relay put before it.
+/// Returns the content without the trace header fields that the relay prepended.
 pub fn without_trace(content: &[u8], first_header: &str) -> Vec<u8> {
     let start = content
         .windows(first_header.len())

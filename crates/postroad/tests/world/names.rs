@@ -1,15 +1,15 @@
-//! The name server of the tests, so that no node asks that of the machine.
+//! A mock name server, so that no node queries the machine's resolver.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::LazyLock;
 
-/// The one zone that it knows, as on the wire. Nothing is in it but a DMARC policy.
+/// The only zone served, in wire format. It contains only a DMARC policy.
 const ZONE: &[u8] = b"\x06strict\x07example\0";
 const POLICY: &[u8] = b"v=DMARC1; p=reject";
-/// Octets before the question (RFC 1035 section 4.1.1).
+/// Size of the DNS header in bytes (RFC 1035 section 4.1.1).
 const HEADER: usize = 12;
 
-/// Where it listens.
+/// The address of the mock name server, which starts on first use.
 pub static NAME_SERVER: LazyLock<SocketAddr> = LazyLock::new(|| {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
@@ -24,7 +24,8 @@ pub static NAME_SERVER: LazyLock<SocketAddr> = LazyLock::new(|| {
     address
 });
 
-/// SERVFAIL outside of the zone: mail for such domains waits.
+/// Builds the response to a query. Names outside the zone get SERVFAIL, so mail to them stays
+/// queued.
 fn answer(query: &[u8]) -> Option<Vec<u8>> {
     let end = HEADER + query.get(HEADER..)?.iter().position(|byte| *byte == 0)? + 1;
     let name = query[HEADER..end].to_ascii_lowercase();
@@ -36,7 +37,7 @@ fn answer(query: &[u8]) -> Option<Vec<u8>> {
     let mut answer = query.get(..end + 4)?.to_vec();
     answer[2..HEADER].copy_from_slice(&[0x81, 0x80 | code, 0, 1, 0, records, 0, 0, 0, 0]);
     if records == 1 {
-        // The name of the question, TXT, IN, one minute; then one string.
+        // Pointer to the question's name, type TXT, class IN, a TTL of 60 s, then one string.
         let length = POLICY.len() as u8;
         answer.extend([0xc0, 12, 0, 16, 0, 1, 0, 0, 0, 60, 0, length + 1, length]);
         answer.extend(POLICY);

@@ -1,4 +1,5 @@
-//! `postroad why`: a question goes to every delivery node, and their explanations make one answer.
+//! Implements `postroad why`: queries every delivery node and merges their explanations into one
+//! response.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -6,9 +7,9 @@ use std::time::{Duration, Instant};
 use proto::v1;
 use tokio::sync::oneshot;
 
-/// How long the nodes may take. They may have to look up the MX.
+/// Timeout for the delivery nodes' responses, allowing for an MX lookup.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Octets of destinations in one answer: half of what gRPC takes.
+/// Maximum bytes of destinations in one response: half the gRPC message limit.
 const DESTINATION_BYTES_MAX: usize = 2 << 20;
 
 struct Inquiry {
@@ -26,7 +27,7 @@ pub(super) struct Inquiries {
 }
 
 impl Inquiries {
-    /// `ask` sends the question, and gives the number of nodes that get it.
+    /// Starts an inquiry. `ask` sends the query and returns the number of nodes it went to.
     pub(super) fn begin(
         &mut self,
         request: v1::WhyRequest,
@@ -59,7 +60,7 @@ impl Inquiries {
         let response = &mut inquiry.response;
         response.more_destinations |= explanation.more_destinations;
         for destination in std::mem::take(&mut explanation.destinations) {
-            // With its tag and length.
+            // Include the protobuf tag and length.
             let bytes = destination.len() + 3;
             if inquiry.bytes + bytes > DESTINATION_BYTES_MAX {
                 response.more_destinations |= !inquiry.destinations.contains(&destination);
@@ -74,7 +75,7 @@ impl Inquiries {
         response.nodes.push(explanation);
     }
 
-    /// Answers what is complete or overdue. Gives the next deadline.
+    /// Responds to inquiries that are complete or timed out. Returns the next deadline.
     pub(super) fn finish(&mut self, now: Instant) -> Option<Instant> {
         let is_over =
             |_: &u64, one: &mut Inquiry| one.response.silent_nodes == 0 || now >= one.until;

@@ -1,4 +1,4 @@
-//! People's pauses of delivery. They are one document of the control group, so that they outlast every restart.
+//! Manual delivery pauses, stored as one control group document so that they survive restarts.
 
 use bytes::Bytes;
 use prost::Message;
@@ -6,26 +6,27 @@ use proto::v1;
 use queue::config::Configuration;
 use resource::document::{PAUSES_KEY, sha256};
 
-/// As whom the document is written.
+/// Config writer name for the pauses document.
 const WRITER: &str = "postroad-pauses";
-/// Pauses at once. A node compares each message with all of them.
+/// Maximum number of pauses. A delivery node checks each message against all of them.
 const PAUSES_MAX: usize = 200;
-/// Octets of a provider's, tenant's or class's name: those of a domain.
+/// Maximum bytes in a provider, tenant or class name, as for a domain.
 const NAME_BYTES_MAX: usize = 253;
-/// Octets that are kept of the actor and of the reason.
+/// The actor and the reason are truncated to this many bytes.
 const TEXT_BYTES_MAX: usize = 100;
 
-/// All that are stored, also those that have ended since the last write.
+/// Returns all stored pauses, including those that expired since the last write.
 pub(crate) fn stored_pauses(all: &Configuration) -> Vec<v1::ManualPause> {
     let held = all.documents().get(PAUSES_KEY);
     let stored = held.and_then(|held| v1::ManualPauses::decode(&*held.document.body).ok());
     stored.unwrap_or_default().pauses
 }
 
-/// The pauses in force after a request, and the write that stores them if the request changes them.
+/// Applies a pause request. Returns the resulting pauses and, if they changed, the config write
+/// that stores them.
 ///
 /// # Errors
-/// Why the request is refused, for a person.
+/// Returns a user-facing reason if the request is rejected.
 pub(crate) fn apply_request(
     all: &Configuration,
     request: &v1::PauseRequest,

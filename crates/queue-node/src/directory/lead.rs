@@ -1,5 +1,5 @@
-//! Whether this node still leads the control group. Raft tells a deposed leader late, and what it hands out passes no log; so it needs
-//! a majority's word.
+//! Confirms that this node still leads the control group. Raft notifies a deposed leader late, and
+//! rate-limit shares bypass the log, so a majority must confirm the term.
 
 use std::time::Instant;
 
@@ -12,17 +12,18 @@ use super::Directory;
 pub struct ControlLead {
     /// Raft's term.
     pub term: u64,
-    /// Until then no later leader had been elected; `None`: no majority has said so yet.
+    /// Latest instant at which no newer leader had been elected. `None` until a majority has
+    /// confirmed the term.
     pub confirmed: Option<Instant>,
 }
 
 impl Directory {
-    /// A node's replica of the control group was in this term after it was `queried_at`.
+    /// Records that a node's control group replica was in `term` when queried at `queried_at`.
     pub fn confirm_control(&self, node: u64, term: u64, queried_at: Instant) {
         self.write(|i| i.control_terms.insert(node, (term, queried_at)));
     }
 
-    /// `None`: this node does not lead, as far as it knows.
+    /// Returns this node's control group leadership, or `None` if it is not the leader.
     pub fn control_lead(&self) -> Option<ControlLead> {
         self.read(|i| {
             let leader = i.leaders.get(&CONTROL_GROUP);

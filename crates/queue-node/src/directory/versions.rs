@@ -1,8 +1,9 @@
-//! Which version of the state machine may be used: what the control group allows, and what the clients at this node know.
+//! Tracks the state machine version that the control group allows and the versions that this node's
+//! clients support.
 
 use super::Directory;
 
-/// Clients with an older program that a report names: enough to go and look.
+/// Maximum outdated clients named in a status report.
 const OLD_CLIENTS_REPORTED_MAX: usize = 10;
 
 /// See [`Directory::register_client`].
@@ -18,13 +19,13 @@ impl Drop for ClientRegistration {
 }
 
 impl Directory {
-    /// The newest version of the state machine that a shard may go to. Those that the programs of its voters alone decide on are always
-    /// allowed.
+    /// Returns the newest state machine version a shard may use. Versions that depend only on the
+    /// shard's voters are always allowed.
     pub fn allowed_version(&self) -> u32 {
         self.read(|i| i.allowed.max(queue::version::ALLOWED_BY_CONTROL - 1))
     }
 
-    /// What the control group's leader says of that.
+    /// Raises the allowed version, as instructed by the control group's leader.
     pub fn set_allowed_version(&self, version: u32) {
         let changed = self.write(|i| {
             let changed = version > i.allowed;
@@ -36,7 +37,8 @@ impl Directory {
         }
     }
 
-    /// An edge or a delivery node watches the topology here, until the answer is dropped.
+    /// Registers an edge or delivery node that watches the topology, until the returned guard is
+    /// dropped.
     pub fn register_client(&self, name: String, version: u32) -> ClientRegistration {
         let id = self.write(|i| {
             i.last_client += 1;
@@ -47,7 +49,8 @@ impl Directory {
         ClientRegistration { directory, id }
     }
 
-    /// The newest version that all of these clients know (0: there are none), and some of those that know less than this node.
+    /// Returns the newest version all watching clients support (0 if there are none), and the names
+    /// of some that are older than this node.
     pub fn client_versions(&self) -> (u32, Vec<String>) {
         self.read(|i| {
             let own = i.nodes.get(&i.own).map_or(0, |node| node.state_machine);

@@ -1,10 +1,10 @@
-//! What people, programs and the control group ask of a node.
+//! Admin, config and membership requests to a node.
 
 use leader::BodyPiece;
 use proto::v1;
 use tokio::sync::oneshot;
 
-/// What a person or a program asks of one shard.
+/// An admin or fetch request for one shard.
 pub enum ShardRequest {
     /// See `Admin.Summary`.
     Summary(v1::SummaryRequest, oneshot::Sender<v1::SummaryResponse>),
@@ -14,20 +14,20 @@ pub enum ShardRequest {
     Show(v1::ShowRequest, oneshot::Sender<v1::ShowResponse>),
     /// See `Admin.Act`.
     Act(v1::ActRequest, oneshot::Sender<v1::ActResponse>),
-    /// One of the above, limited to a tenant's mail.
+    /// Another request, restricted to one tenant's mail.
     OfTenant(String, Box<ShardRequest>),
-    /// Where a range of a body lies; an error text when there is none.
+    /// Looks up where a range of a message body is stored.
     Locate(
         v1::FetchRequest,
         oneshot::Sender<Result<Vec<BodyPiece>, String>>,
     ),
 }
 
-/// A Put to the control group's leader.
+/// A config write request for the control group's leader.
 pub struct PutCall {
-    /// What.
+    /// The config changes.
     pub put: queue::config::Put,
-    /// Once it has taken effect, or why not.
+    /// Receives the response once the write is applied or rejected.
     pub answer: oneshot::Sender<v1::PutConfigResponse>,
 }
 
@@ -50,11 +50,11 @@ pub enum MembersCall {
     Upgrade(UpgradeCommand, oneshot::Sender<v1::ChangeMembersResponse>),
 }
 
-/// What a person wants of a new version of the stored format.
+/// An operator's request about a storage format upgrade.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum UpgradeCommand {
-    /// To know how it stands.
+    /// Query the upgrade status.
     Status,
-    /// This is to become of it.
+    /// Set how the upgrade proceeds.
     Choose(leader::UpgradeChoice),
 }

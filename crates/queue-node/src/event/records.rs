@@ -1,4 +1,4 @@
-//! What the Records service asks of the state thread.
+//! Requests from the Records service to the state thread.
 
 use std::sync::Arc;
 
@@ -34,8 +34,8 @@ impl RecordClock {
 
 /// A call to a shard's leader. A node that does not lead the shard drops it unanswered.
 pub enum RecordsCall {
-    /// Propose a checked batch.
-    /// The number is the octets that one tenant's suppression list may use in the shard.
+    /// Propose a validated batch. The number is the byte quota for one tenant's suppression list in
+    /// the shard.
     Write(RecordBatch, u64, oneshot::Sender<v1::WriteRecordsResponse>),
     /// Look up keys.
     Get(Vec<Bytes>, oneshot::Sender<Vec<v1::Record>>),

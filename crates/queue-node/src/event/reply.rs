@@ -1,16 +1,17 @@
-//! Where answers to requests on streams go. One that is dropped unanswered says that the outcome is unknown.
+//! Response handles for stream requests. A handle dropped without a response reports an unknown
+//! outcome.
 
 use proto::v1;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-/// Where the answer to one request of an Append stream goes. Dropped without one it says that the outcome is unknown: a
-/// node that ends drops what waits in its mailboxes, and nobody shall wait until the stream is cut.
+/// Response handle for one request on an Append stream. Dropping it reports an unknown outcome, so
+/// clients need not wait for the stream to close when a node shuts down.
 pub struct AppendReply {
     /// The request's id on its stream.
     pub request: u64,
-    /// The stream's answers.
+    /// The stream's response channel.
     pub to: mpsc::UnboundedSender<v1::AppendAnswer>,
-    /// The request's share of the bytes that a node holds at its door; none once it is answered.
+    /// The request's share of the node's admission byte limit. `None` once answered.
     pub permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -23,7 +24,7 @@ impl Drop for AppendReply {
 }
 
 impl AppendReply {
-    /// Answers. A stream that has gone away is no concern: its client asks again with the same id.
+    /// Sends the response. A closed stream is ignored, since its client retries with the same ID.
     pub fn send(self, outcome: v1::AppendOutcome) {
         self.send_with(outcome, String::new(), String::new());
     }
@@ -44,13 +45,13 @@ impl AppendReply {
     }
 }
 
-/// Where the answer to one request of a Settle stream goes; dropped without one as [`AppendReply`].
+/// Response handle for one request on a Settle stream. Behaves like [`AppendReply`] when dropped.
 pub struct SettleReply {
     /// The request's id on its stream.
     pub request: u64,
-    /// The stream's answers.
+    /// The stream's response channel.
     pub to: mpsc::UnboundedSender<v1::SettleAnswer>,
-    /// One of the requests that a node takes at once; none once it is answered.
+    /// Permit limiting the node's concurrent requests. `None` once answered.
     pub permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -63,7 +64,7 @@ impl Drop for SettleReply {
 }
 
 impl SettleReply {
-    /// Answers.
+    /// Sends the response.
     pub fn send(mut self, outcome: v1::SettleOutcome, leader_address: String) {
         self.answer(outcome, leader_address);
     }

@@ -1,4 +1,5 @@
-//! The `IDENTITY` file, a text with a checksum, and the lock that keeps a second process out of the directory.
+//! The `IDENTITY` file, a text with a checksum, and the lock that keeps a second process out of the
+//! directory.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -12,7 +13,7 @@ use super::{Identity, StoreState};
 
 const NAME: &str = "IDENTITY";
 const FIRST_LINE: &str = "postroad store identity, version 1";
-/// More than any identity has, bytes: a peer is one line of some fifty.
+/// Maximum bytes read from the identity file. Each peer takes about fifty.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The data directory cannot be used.
@@ -21,7 +22,7 @@ pub enum DirError {
     /// Another process uses it.
     #[error("{} is in use by another process; stop that one, or give this one a directory of its own", .0.display())]
     InUse(PathBuf),
-    /// The file is there and cannot be believed.
+    /// The file exists but is corrupt.
     #[error(
         "{} is damaged: {what}. Do not delete it: a node without its identity would vote twice. Restore it from a copy, \
          or remove this node from the cluster and start it on an empty directory under a new node id",
@@ -33,12 +34,12 @@ pub enum DirError {
         /// What is wrong.
         what: String,
     },
-    /// The disk refused.
+    /// An I/O operation failed.
     #[error("{}: {source}", path.display())]
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -67,7 +68,8 @@ impl Lock {
         Self::on(dir, file)
     }
 
-    /// Locks a directory that is only read, perhaps on a file system that is read-only since it met an error.
+    /// Locks a directory that is only read, perhaps on a file system that is read-only since it met
+    /// an error.
     pub fn acquire_read_only(dir: &Path) -> Result<Self, DirError> {
         let path = dir.join("LOCK");
         let file = fs::File::open(&path).map_err(|source| DirError::Io { path, source })?;
@@ -87,7 +89,8 @@ impl Lock {
 }
 
 impl Identity {
-    /// Reads the identity of a data directory; None when the directory has none, which is a new one.
+    /// Reads the identity of a data directory; None when the directory has none, which is a new
+    /// one.
     pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, DirError> {
         let path = dir.join(NAME);
         let io = |source| DirError::Io {
@@ -110,13 +113,15 @@ impl Identity {
         parse(text).map(Some).map_err(damaged)
     }
 
-    /// Writes the identity so that a crash leaves either the old one or this one, and returns when it is durable.
+    /// Writes the identity so that a crash leaves either the old one or this one, and returns when
+    /// it is durable.
     pub fn save(&self, disk: &dyn Disk, dir: &Path) -> Result<(), DirError> {
         replace(disk, dir, NAME, print(self).as_bytes())
     }
 }
 
-/// Writes a whole file so that a crash leaves either the old one or the new one, and returns when it is durable.
+/// Writes a whole file so that a crash leaves either the old one or the new one, and returns when
+/// it is durable.
 pub(super) fn replace(
     disk: &dyn Disk,
     dir: &Path,

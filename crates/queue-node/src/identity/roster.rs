@@ -1,6 +1,6 @@
-//! The nodes of the cluster as this node last heard of them: the `NODES` file. A node that holds no replica of the control
-//! group could not find the others after a restart without it. It is a memory aid and no promise: when it is lost or damaged,
-//! the control group's leader says it again.
+//! The `NODES` file, which caches the last known list of cluster nodes. A node without a control
+//! group replica needs it to find its peers after a restart. If it is lost or corrupt, the control
+//! group's leader resends the list.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,17 +17,17 @@ const NAME: &str = "NODES";
 /// More than the largest cluster needs, bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Who there is.
+/// The known nodes of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Roster {
-    /// By id; an incarnation of zeros: added, and not heard of yet.
+    /// Nodes by ID. An all-zero incarnation means the node was added but has not reported yet.
     pub nodes: BTreeMap<u64, NodeRow>,
     /// The highest id that was ever used.
     pub highest: u64,
 }
 
 impl Roster {
-    /// What the file says; nothing when there is none that can be believed.
+    /// Loads the roster, or returns an empty one if the file is missing or corrupt.
     pub fn load(disk: &dyn Disk, dir: &Path) -> Roster {
         Roster::read(disk, dir).unwrap_or_default()
     }
@@ -48,10 +48,10 @@ impl Roster {
         })
     }
 
-    /// Writes it; a crash leaves the old one or this one.
+    /// Writes the roster atomically.
     ///
     /// # Errors
-    /// The disk refused.
+    /// Fails on an I/O error.
     pub fn save(&self, disk: &dyn Disk, dir: &Path) -> Result<(), DirError> {
         let nodes = self.nodes.iter().map(|(id, row)| node_to_wire(*id, row));
         let row = v1::ControlStateRow {

@@ -1,14 +1,14 @@
-//! The first start of a cluster, decided from what the initial members say of themselves. Pure.
+//! Cluster bootstrap decisions, based on the initial members' introductions. Performs no I/O.
 //!
-//! A node whose supervisor restarts it on a lost disk looks like a node that starts for the first time. If it voted
-//! again in a term that it voted in, an acknowledged message could be overwritten. So a new directory takes part only
-//! when no initial member has taken part yet, or when those that have recorded this very directory before they did.
+//! A node restarted after losing its disk looks like a new node. If it voted twice in one term,
+//! acknowledged mail could be overwritten. A new directory therefore joins only if no initial
+//! member has joined yet, or if those that have joined recorded this directory's incarnation first.
 
 use std::collections::BTreeMap;
 
 use super::{ClusterId, Identity, StoreState};
 
-/// What a node says of itself when two meet.
+/// The identity and bootstrap settings that a node sends to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Introduction {
     /// Its cluster.
@@ -19,7 +19,8 @@ pub struct Introduction {
     pub incarnation: u128,
     /// Starting or member.
     pub state: StoreState,
-    /// The incarnations that it recorded; of the initial members, those it saw while it was starting.
+    /// The incarnations that it recorded; of the initial members, those it saw while it was
+    /// starting.
     pub known: BTreeMap<u64, u128>,
     /// `--shards`.
     pub shards: u32,
@@ -30,7 +31,7 @@ pub struct Introduction {
 }
 
 impl Introduction {
-    /// What a store with this identity says, started with these arguments.
+    /// Builds the introduction for a store's identity and startup arguments.
     pub fn from_identity(
         identity: &Identity,
         replication_factor: u32,
@@ -49,17 +50,17 @@ impl Introduction {
     }
 }
 
-/// What a node with a new directory does.
+/// The next bootstrap step for a node with a new directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FirstStart {
-    /// Ask these initial members, again and again.
+    /// Keep polling these initial members.
     Wait {
         /// Their node ids.
         asking: Vec<u64>,
     },
     /// Write the identity as a member with these incarnations, durably; then take part.
     BecomeMember {
-        /// To be recorded.
+        /// The peer incarnations to record.
         known: BTreeMap<u64, u128>,
     },
     /// Exit with this text.
@@ -69,7 +70,8 @@ pub enum FirstStart {
     },
 }
 
-/// Decides from what the other initial members have said so far. `initial` are the node ids of `--initial-cluster`.
+/// Decides from what the other initial members have said so far. `initial` are the node ids of
+/// `--initial-cluster`.
 pub fn first_start(
     own: &Introduction,
     initial: &[u64],
@@ -131,7 +133,8 @@ fn may_start_with(own: &Introduction, address_of: u64, other: &Introduction) -> 
     }
 }
 
-/// Answers a node that introduces itself: None, or why it is refused. The asking node exits with that text.
+/// Checks a peer's introduction. Returns the reason if it is rejected; the peer then exits with
+/// that message.
 pub fn check_introduction(own: &Introduction, asking: &Introduction) -> Option<String> {
     let refused = if asking.cluster != own.cluster {
         Err(other_cluster(own, asking))
@@ -153,7 +156,8 @@ pub fn check_introduction(own: &Introduction, asking: &Introduction) -> Option<S
                     asking.node
                 ))
             }
-            // What was compared at the first start may differ later: the factor is a document then.
+            // Members compare only the shard count. The replication factor can change after
+            // bootstrap.
             (StoreState::Member, _) => same_shards(own, asking),
             (StoreState::Starting, _) if asking.state == StoreState::Starting => {
                 same_arguments(own, asking)

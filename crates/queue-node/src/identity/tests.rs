@@ -1,4 +1,4 @@
-//! First starts as conversations between three nodes.
+//! Bootstrap tests with three nodes.
 
 use super::*;
 
@@ -27,7 +27,8 @@ impl TestCluster {
         self.up.get_mut(&node).into_iter().for_each(change);
     }
 
-    /// The node asks all that are up, and does what follows. A refusal by the one asked ends it as well.
+    /// Has a node introduce itself to all running nodes and act on the result. A rejection by any
+    /// peer ends its bootstrap.
     fn bootstrap(&mut self, node: u64) -> FirstStart {
         let own = self.up[&node].clone();
         let others: BTreeMap<u64, Introduction> = self
@@ -95,7 +96,8 @@ fn bootstrap_resumes_after_crash() {
     let mut town = TestCluster::default();
     INITIAL.iter().for_each(|node| town.start_node(*node));
     assert!(town.becomes_member(1));
-    // Node 2 crashes with its identity written: the same incarnation comes back, and node 1 recorded it.
+    // Node 2 crashes with its identity written: the same incarnation comes back, and node 1
+    // recorded it.
     let node = town.up.remove(&2);
     assert!(
         town.up[&3].state == StoreState::Starting

@@ -1,7 +1,7 @@
-//! The collector's thread: copies while there is something to collect, scrubs slowly at all times.
+//! Runs the log's garbage collector and background scrubber.
 //!
-//! It has a thread of its own because it reads and writes whole segments, and nobody's mail shall wait for that. It
-//! never touches rows: the state thread moves them.
+//! They read and write whole segments, so they have their own thread to avoid delaying mail. This
+//! thread never modifies rows; the state thread does.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -19,14 +19,14 @@ use super::BodyRepairer;
 use super::recover::Recovered;
 use crate::event::{Mailboxes, RaftEvent, StateEvent};
 
-/// How long an idle collector sleeps: what makes a segment worth collecting comes with a flush of the state, which wakes
-/// it, or with age.
+/// Sleep of an idle collector. Segments become eligible with age, or after a state flush, which
+/// wakes the thread.
 const IDLE: Duration = Duration::from_millis(500);
 
-/// How often metrics are set.
+/// Interval between metric updates.
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What the thread holds.
+/// State of the garbage collector thread.
 pub struct CollectThread {
     pub collector: Collector,
     pub config: CollectConfig,
@@ -37,7 +37,7 @@ pub struct CollectThread {
     pub on_damage: OnDamage,
 }
 
-/// What changes while it runs.
+/// Pacing state and counters of the running thread.
 struct Progress {
     begun: Instant,
     pace: ByteThrottle,
@@ -49,7 +49,8 @@ struct Progress {
 }
 
 impl CollectThread {
-    /// Over what was recovered, with the reader of bodies that may be moved. What is damaged and lives is mended.
+    /// Creates the thread's state from the recovered log, with a reader that follows relocated
+    /// bodies. Corrupt live bodies are reported to `mender`.
     pub fn new(
         recovered: &Recovered,
         mail: Receiver<CollectEvent>,
@@ -186,7 +187,7 @@ impl CollectThread {
         let _ = self.to.state.send(StateEvent::Moved { moves, hurry });
     }
 
-    /// Is room short, so that nothing is spared and nobody waits?
+    /// Returns whether disk space is low, in which case copying is not rate limited.
     fn under_disk_pressure(&self) -> bool {
         let disk = self.health.disk();
         disk.full || disk.percent > replica::collect::DISK_PRESSURE_PERCENT

@@ -27,46 +27,47 @@ use leader::{Ticket, UpgradeGate};
 use replica::node::{Ack, Committed, Proposal};
 use replica::state::GroupState;
 
-/// A proposal of which nothing was heard is made again after this.
+/// Delay before retrying a proposal with no known outcome.
 const PROPOSAL_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// How often the leader looks at nodes and groups and plans: its thread has mail to see to, and every look goes through all
-/// groups and nodes.
+/// Interval between the leader's planning passes. Each scans all groups and nodes on the thread
+/// that also handles mail.
 const PLANNING_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What a control group is made with, now or when this node is given a replica of it.
+/// Settings for creating a control group replica on this node.
 #[derive(Clone)]
 pub struct ControlSettings {
-    /// This node.
+    /// This node's ID.
     pub own: u64,
-    /// What the first leader creates.
+    /// Parameters of the cluster that the first leader creates.
     pub cluster: Cluster,
     /// The nodes of `--initial-cluster`.
     pub initial_nodes: Vec<u64>,
-    /// What nodes said of themselves at first contact.
+    /// Node information received in handshakes.
     pub seen_nodes: SeenNodes,
-    /// Tickets are unique within the process.
+    /// Counter for proposal tickets, which are unique within the process.
     pub tickets: Arc<AtomicU64>,
-    /// What this node, while it leads the control group, tells all nodes.
+    /// Publishes the orders for all nodes while this node leads the control group.
     pub orders: watch::Sender<Option<Arc<Orders>>>,
-    /// What is declared, for the services.
+    /// Shares the config documents with the services.
     pub config_broadcaster: ConfigBroadcaster,
-    /// Versions of the state machine that this program says it knows.
+    /// Newest state machine version this node supports.
     pub supported_version: u32,
-    /// How long a version that every node knows waits until it comes into force.
+    /// Delay before activating a version that every node supports.
     pub upgrade_after: Duration,
 }
 
-/// What the control group's leader tells every node.
+/// Instructions that the control group's leader sends to every node.
 #[derive(Clone, Debug, Default)]
 pub struct Orders {
-    /// Without sender and receiver.
+    /// The request, without sender and receiver.
     pub request: v1::SteerRequest,
-    /// Whom to tell, with peer addresses; nodes that are gone since moments too, so that they hear it.
+    /// Peer addresses of the recipients. Includes recently removed nodes, so that they learn of
+    /// their removal.
     pub addresses: BTreeMap<u64, String>,
 }
 
-/// The control group.
+/// The local replica of the control group's state machine.
 pub struct Control {
     rows: GroupState,
     state: ControlState,
@@ -78,22 +79,22 @@ pub struct Control {
     wall_ms: u64,
     /// Tickets whose entries are committed and not yet applied.
     by_index: BTreeMap<u64, Ticket>,
-    /// Who waits for an entry.
+    /// Pending membership requests, by ticket.
     waiting: BTreeMap<Ticket, oneshot::Sender<v1::ChangeMembersResponse>>,
-    /// Who waits for a Put.
+    /// Pending config writes, by ticket.
     puts: BTreeMap<Ticket, oneshot::Sender<v1::PutConfigResponse>>,
     controller: PlacementController,
     pass: compare::Pass,
     gate: UpgradeGate,
-    /// What the programs of this group's voters know, at the last look.
+    /// Newest state machine version supported by all voters, as of the last check.
     min_voter_version: u32,
 }
 
 impl Control {
-    /// As its row was recovered.
+    /// Restores the control group from its rows.
     ///
     /// # Errors
-    /// The row is damaged: this node's data is lost.
+    /// Fails if a row is corrupt, which means this node's data is lost.
     pub fn new(
         rows: GroupState,
         settings: ControlSettings,
@@ -121,10 +122,10 @@ impl Control {
         })
     }
 
-    /// A snapshot took the place of its row.
+    /// Replaces the state with rows from a snapshot.
     ///
     /// # Errors
-    /// The row cannot be understood.
+    /// Fails if the rows cannot be decoded.
     pub fn replace(
         &mut self,
         rows: GroupState,
@@ -141,12 +142,12 @@ impl Control {
         Ok(())
     }
 
-    /// This replica's part changed.
+    /// Handles a change of this replica's role.
     pub fn on_role_change(&mut self, leads: bool, term: u64, wall_ms: u64) {
         self.leads = leads.then_some(term);
         self.wall_ms = wall_ms;
         self.proposed.clear();
-        // Whoever asked hears nothing, and asks the next leader: everything may be asked twice.
+        // Drop pending requests. They are idempotent, and clients retry with the next leader.
         self.waiting.clear();
         self.puts.clear();
         self.by_index.clear();
@@ -163,7 +164,7 @@ impl Control {
         self.pass = compare::Pass::new(Instant::now());
     }
 
-    /// Proposals that are committed, by index.
+    /// Records the log indexes of committed proposals.
     pub fn tickets(&mut self, tickets: Vec<(u64, Ticket)>) {
         let waited = |(_, ticket): &(u64, Ticket)| {
             self.waiting.contains_key(ticket) || self.puts.contains_key(ticket)
@@ -172,7 +173,7 @@ impl Control {
         self.by_index.extend(tickets);
     }
 
-    /// A proposal that has no known index.
+    /// Handles a proposal that was rejected or has an unknown outcome.
     pub fn on_proposal_failed(&mut self, ticket: Ticket) {
         self.waiting.remove(&ticket);
         self.puts.remove(&ticket);
@@ -216,7 +217,7 @@ impl Control {
         }
     }
 
-    /// The members of this group changed with an entry: they are kept with its index.
+    /// Stores the group's new membership, to be flushed with the entry's index.
     pub fn members_changed(&mut self, row: Bytes) {
         self.rows.set_conf_state(row);
     }
@@ -277,14 +278,15 @@ impl Control {
         effects
     }
 
-    /// The addresses that the state knew at start.
+    /// Publishes the nodes' client addresses to the directory.
     pub fn publish(&self, directory: &Directory) {
         for (node, row) in &self.state.nodes {
             directory.set_client_address(*node, &row.client_address);
         }
     }
 
-    /// What the leader proposes: the cluster itself first, then what nodes say of themselves, then where groups go.
+    /// Returns the leader's proposals: cluster creation first, then node announcements, then
+    /// replica placement.
     pub fn run(&mut self, now: Instant, wall_ms: u64, min_voter_version: u32) -> Vec<Proposal> {
         if !self.ready || self.leads.is_none() || now < self.next_planning {
             return Vec::new();
@@ -326,7 +328,7 @@ impl Control {
         proposals
     }
 
-    /// A node answered, or did not.
+    /// Records a node's status report, or that it was unreachable.
     pub fn on_node_report(
         &mut self,
         node: u64,
@@ -338,7 +340,7 @@ impl Control {
         }
     }
 
-    /// What every node is told from now on.
+    /// Publishes the current orders for all nodes.
     fn publish_orders(&mut self, now: Instant) {
         let term = self.leads.unwrap_or(0);
         if let Some((request, addresses)) = self.controller.orders(&self.state, term, now) {
@@ -375,7 +377,7 @@ impl Control {
         }
     }
 
-    /// What the log and the metadata call this replica.
+    /// Returns this replica's ID in the log and metadata store.
     pub fn replica(&self) -> u32 {
         self.rows.group()
     }

@@ -1,6 +1,7 @@
-//! First contact between replica nodes: whose disk is whose, told before anything else is said.
+//! Handshake between queue nodes, which exchange store identities before any other traffic.
 //!
-//! The decisions are [`crate::identity`]'s; here they are asked for, made durable and answered.
+//! [`crate::identity`] makes the decisions. This module does the networking and persists the
+//! results.
 
 mod roster;
 
@@ -25,19 +26,20 @@ use wal::RealDisk;
 /// Pause between rounds of introductions while a node starts.
 const BOOTSTRAP_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// First nodes that are started together find each other within this time; a wait that is longer is worth a line of the log.
+/// Initial nodes started together find each other within this time. A longer wait is logged.
 const BOOTSTRAP_LOG_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// Pause between rounds once it takes part.
+/// Interval between introduction rounds once the node is a member.
 const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A node that has answered is left out of the rounds for so long: each costs a TLS handshake, and one that starts anew introduces itself.
+/// How long a node that responded is skipped. Each introduction costs a TLS handshake, and a
+/// restarted node introduces itself.
 const INTRODUCTION_TTL: Duration = Duration::from_secs(60);
 
-/// An introduction that is not answered within this time counts as not heard.
+/// Timeout for an introduction.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Says who this node is, and hears who the others are. Shared.
+/// Exchanges and verifies node identities. Clones share state.
 #[derive(Clone)]
 pub struct Handshake {
     inner: Arc<Mutex<Inner>>,
@@ -46,12 +48,12 @@ pub struct Handshake {
     news: Arc<watch::Sender<MembershipUpdate>>,
 }
 
-/// What the control group's leader said of the nodes, as far as it concerns this one.
+/// The latest cluster membership received from the control group's leader.
 #[derive(Clone, Debug, Default)]
 pub struct MembershipUpdate {
-    /// Who there is; empty while nobody said so.
+    /// The cluster's nodes. Empty until first received.
     pub roster: Roster,
-    /// Not empty: this node has no place in the cluster, and why.
+    /// Why the cluster rejects this node, or empty if it does not.
     pub refused: String,
 }
 
@@ -66,11 +68,11 @@ struct Settings {
 
 struct Inner {
     identity: Identity,
-    /// Of the control group's leader that was heard last.
+    /// Term of the most recently seen control group leader.
     steer_term: u64,
 }
 
-/// What nodes said of themselves lately.
+/// Node information received in recent introductions.
 #[derive(Clone, Default)]
 pub struct SeenNodes(Arc<Mutex<BTreeMap<u64, NodeRow>>>);
 
@@ -84,7 +86,7 @@ fn machine(config: &Config) -> String {
 }
 
 impl SeenNodes {
-    /// All of them.
+    /// Returns all nodes' information by ID.
     pub fn rows(&self) -> BTreeMap<u64, NodeRow> {
         self.0
             .lock()
@@ -104,7 +106,8 @@ impl Handshake {
     /// Locks the data directory and reads, or makes, its identity.
     ///
     /// # Errors
-    /// [`Error::Identity`]: another process has it, it is damaged, or it belongs to another node or cluster.
+    /// [`Error::Identity`]: another process has it, it is damaged, or it belongs to another node or
+    /// cluster.
     pub fn open(config: &Config) -> Result<Handshake, Error> {
         let failed = |e: crate::identity::DirError| Error::Identity(e.to_string());
         let lock = Lock::acquire(&config.dir).map_err(failed)?;
@@ -113,7 +116,7 @@ impl Handshake {
                 check_own(identity, config)?
             }
             found => {
-                // What only began to start holds nothing: it may still become the other kind.
+                // A store that is still starting holds no data, so it may switch to joining.
                 let new = || {
                     let incarnation = rand::random();
                     Identity::starting(config.cluster_id, config.node, incarnation, config.shards)
@@ -159,17 +162,17 @@ impl Handshake {
         })
     }
 
-    /// What nodes said of themselves.
+    /// Returns the node information received in introductions.
     pub fn seen_nodes(&self) -> SeenNodes {
         self.seen_nodes.clone()
     }
 
-    /// Of this node's store.
+    /// Returns the incarnation of this node's store.
     pub fn incarnation(&self) -> u128 {
         self.lock().identity.incarnation
     }
 
-    /// What stands on every frame of this node.
+    /// Returns the identity included in every frame this node sends.
     pub fn sender(&self) -> Sender {
         let inner = self.lock();
         Sender {
@@ -179,10 +182,10 @@ impl Handshake {
         }
     }
 
-    /// Asks the other first nodes until this one may take part. A member may at once.
+    /// Waits until this node may join the cluster. Returns immediately for an existing member.
     ///
     /// # Errors
-    /// [`Error::Refused`] with a text that says what to do.
+    /// [`Error::Refused`] with a message that says what to do.
     pub async fn become_member(&self, config: &Config) -> Result<(), Error> {
         if self.lock().identity.state == StoreState::Member {
             return Ok(());
@@ -192,7 +195,7 @@ impl Handshake {
         }
         let initial: Vec<u64> = config.initial_cluster.keys().copied().collect();
         let mut heard = BTreeMap::new();
-        // They are started one after the other.
+        // The initial nodes do not start at exactly the same time.
         let missing = proto::outage::Outage::new(BOOTSTRAP_LOG_THRESHOLD);
         loop {
             let own = self.own();
@@ -225,8 +228,8 @@ impl Handshake {
         }
     }
 
-    /// From now on this store has given promises. The log is begun before that is said, so that a member without a log is
-    /// known to have lost its disk.
+    /// Marks this store as a member. The log is initialized first, so that a member without a log
+    /// is known to have lost its disk.
     pub(super) async fn persist_membership(
         &self,
         config: &Config,
@@ -247,7 +250,8 @@ impl Handshake {
         Ok(())
     }
 
-    /// Tells the others again and again who this node is; a refusal is logged, and this node's frames are dropped.
+    /// Periodically introduces this node to its peers. A rejection is logged; that peer drops this
+    /// node's frames.
     pub async fn run_introductions(self, config: Config) {
         let mut answered: BTreeMap<(u64, String), Instant> = BTreeMap::new();
         loop {
@@ -317,10 +321,10 @@ impl Handshake {
         own
     }
 
-    /// Whether a frame may be listened to.
+    /// Validates the cluster, recipient and sender of a frame.
     ///
     /// # Errors
-    /// A text for the sender.
+    /// Returns a message for the sender.
     pub fn check_frame(&self, name: &str, frame: &v1::PeerFrame) -> Result<(), String> {
         let inner = self.lock();
         let own = &inner.identity;

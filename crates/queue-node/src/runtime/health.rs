@@ -1,4 +1,4 @@
-//! Whether a replica node is well, and why it stopped.
+//! A replica node's health and stop reason.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -8,7 +8,7 @@ use wal::DiskUsage;
 
 use crate::digests::DigestComparison;
 
-/// Shared by all threads of a node.
+/// Stop state and disk status of a node, shared by all its threads.
 #[derive(Clone)]
 pub struct Health {
     stopped: Arc<watch::Sender<Option<String>>>,
@@ -20,7 +20,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// A node that is well.
+    /// Creates the state of a healthy node.
     pub fn new() -> Health {
         Health {
             stopped: Arc::new(watch::channel(None).0),
@@ -32,13 +32,15 @@ impl Health {
         }
     }
 
-    /// The replica node stops for good: its groups close, nothing more is sent. The first such reason stands.
+    /// Stops the replica node permanently: its groups close and nothing more is sent. The first
+    /// reason is kept.
     pub fn stop_permanently(&self, reason: &str) {
         self.stop(reason, false);
     }
 
-    /// The replica node closes now, to be opened again: there was no space, and a half-written batch is best resolved
-    /// by recovery. Nothing is opened again over what stopped for good, before this or while it closes.
+    /// Closes the replica node so that it reopens after running out of space, letting recovery
+    /// resolve any half-written batch. A permanent stop, earlier or during the close, takes
+    /// precedence.
     pub fn reopen(&self, reason: &str) {
         self.stop(reason, true);
     }
@@ -57,7 +59,8 @@ impl Health {
         });
     }
 
-    /// What a comparison of rows with the other replicas came to. `true`: this node stops, and must not start again.
+    /// Acts on a row digest comparison. Returns `true` if this node has diverged, in which case it
+    /// stops and must not restart.
     pub fn handle_digest_comparison(&self, group: u32, judgement: &DigestComparison) -> bool {
         let count = |what| {
             metrics::counter!("postroad_digests_differ_total", "who" => what).increment(1);
@@ -98,12 +101,12 @@ impl Health {
         false
     }
 
-    /// Whether it must not start again.
+    /// Returns whether the node has diverged and must not restart.
     pub fn quarantined(&self) -> bool {
         self.quarantined.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Whether it is to be opened again.
+    /// Returns whether the node should reopen after closing.
     pub fn wants_reopen(&self) -> bool {
         self.reopen.load(std::sync::atomic::Ordering::Relaxed)
     }
@@ -113,7 +116,7 @@ impl Health {
         self.stopped.borrow().clone()
     }
 
-    /// To wait for it.
+    /// Watches the stop reason.
     pub fn watch(&self) -> watch::Receiver<Option<String>> {
         self.stopped.subscribe()
     }
@@ -129,22 +132,22 @@ impl Health {
         self.over_budget.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// What the log thread saw last.
+    /// Sets the disk usage measured by the log thread.
     pub fn set_disk(&self, disk: DiskUsage) {
         *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = disk;
     }
 
-    /// What the collector saw last.
+    /// Sets the space usage measured by the garbage collector.
     pub fn set_space(&self, space: SpaceUsage) {
         *self.space.lock().unwrap_or_else(PoisonError::into_inner) = space;
     }
 
-    /// What the collector saw last.
+    /// Returns the space usage last measured by the garbage collector.
     pub fn space(&self) -> SpaceUsage {
         *self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What the log thread saw last.
+    /// Returns the disk usage last measured by the log thread.
     pub fn disk(&self) -> DiskUsage {
         *self.disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -160,8 +163,8 @@ impl Default for Health {
 mod tests {
     use super::*;
 
-    /// A failed fsync while a snapshot was installed: the log said that it stops for good, the installation that it opens again,
-    /// and it was opened again.
+    /// If fsync fails during a snapshot installation, the log's permanent stop must override the
+    /// installation's request to reopen.
     #[test]
     fn permanent_stop_overrides_reopen() {
         let health = Health::new();

@@ -1,13 +1,14 @@
-//! The heartbeats of all groups, and the responses to those of other nodes, leave together: one frame to each node at each beat.
+//! Coalesces the heartbeats and heartbeat responses of all groups into one frame per node per
+//! interval.
 //!
-//! Each frame wakes threads on two nodes, which is most of what an idle node costs. To Raft this is a network that delays
-//! and loses some messages; the simulation has such networks.
+//! Each frame wakes threads on two nodes, which is most of an idle node's cost. To Raft this looks
+//! like a network that delays and drops messages, which the simulation covers.
 
 use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
 
-/// See the module.
+/// Buffer for coalescing Raft heartbeats and their responses.
 #[derive(Default)]
 pub struct Heartbeats {
     /// The newest of each group and peer.

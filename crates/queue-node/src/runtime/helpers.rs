@@ -1,5 +1,5 @@
-//! Threads beside those of a node's parts: each takes the node with it when it panics, and those that use store or log are
-//! waited for when the node closes, because it may be opened again in the same process.
+//! Helper threads. A panic in any of them stops the node. Those that use the store or log are
+//! awaited on close, because the node may reopen in the same process.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::Health;
 use crate::config::Error;
 
-/// How long a node that ends waits for threads that still use its store: less than it waits for all of its threads.
+/// How long shutdown waits for helpers that use the store. Shorter than the overall thread timeout.
 const HELPER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The helpers of one node. Cheap to clone.
@@ -17,13 +17,13 @@ const HELPER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 pub struct Helpers(Arc<Inner>);
 
 struct Inner {
-    /// Counts helpers, and this.
+    /// Its reference count is the number of running helpers plus one.
     alive: Arc<()>,
     closing: Arc<AtomicBool>,
     health: Health,
 }
 
-/// Held by whoever uses the store, or the log, in a thread or task of its own.
+/// Guard held by a thread or task that uses the store or the log.
 pub struct Helper {
     _alive: Arc<()>,
     closing: Arc<AtomicBool>,
@@ -31,14 +31,14 @@ pub struct Helper {
 }
 
 impl Helper {
-    /// The node ends, or has failed: stop soon.
+    /// Returns whether the helper should stop because the node is closing or has failed.
     pub fn should_stop(&self) -> bool {
         self.closing.load(Ordering::Relaxed) || self.health.stopped().is_some()
     }
 }
 
 impl Helpers {
-    /// None yet.
+    /// Creates an empty set of helpers.
     pub fn new(health: Health) -> Helpers {
         Helpers(Arc::new(Inner {
             alive: Arc::default(),
@@ -47,7 +47,7 @@ impl Helpers {
         }))
     }
 
-    /// A sign of life for a helper.
+    /// Returns a guard that counts as a running helper.
     pub fn helper(&self) -> Helper {
         Helper {
             _alive: self.0.alive.clone(),
@@ -56,17 +56,17 @@ impl Helpers {
         }
     }
 
-    /// Set when helpers shall end.
+    /// Returns the flag that is set when helpers should stop.
     pub fn closing(&self) -> Arc<AtomicBool> {
         self.0.closing.clone()
     }
 
-    /// Tells them to end.
+    /// Signals all helpers to stop.
     pub fn close(&self) {
         self.0.closing.store(true, Ordering::Relaxed);
     }
 
-    /// Waits for those that are told to end. `false`: some still hold the store. Blocking.
+    /// Blocks until all helpers have stopped. Returns `false` on timeout.
     pub fn wait(&self) -> bool {
         let until = Instant::now() + HELPER_SHUTDOWN_TIMEOUT;
         while Arc::strong_count(&self.0.alive) > 1 {
@@ -78,10 +78,10 @@ impl Helpers {
         true
     }
 
-    /// Starts a thread that uses store or log: guarded as [`spawn`] does it, and waited for when the node closes.
+    /// Like [`spawn`], for a thread that uses the store or log and must be awaited on close.
     ///
     /// # Errors
-    /// [`Error::System`]: there is none to be had.
+    /// [`Error::System`] if the thread cannot be created.
     pub fn spawn(
         &self,
         name: &'static str,
@@ -92,10 +92,11 @@ impl Helpers {
     }
 }
 
-/// A thread that takes the node with it when it panics: half a node answers wrongly, or waits for ever.
+/// Spawns a thread whose panic stops the node, since a partly running node would respond wrongly or
+/// hang.
 ///
 /// # Errors
-/// [`Error::System`]: there is none to be had.
+/// [`Error::System`] if the thread cannot be created.
 pub fn spawn(
     name: &'static str,
     health: &Health,
@@ -128,7 +129,7 @@ pub fn spawn(
 mod tests {
     use super::*;
 
-    /// A flush that panicked left the node with a state that is never flushed again, and nobody was told.
+    /// A panicked flush must not silently leave the node with state that is never flushed again.
     #[test]
     fn helper_panic_stops_node() {
         let health = Health::new();

@@ -13,14 +13,16 @@ use super::recover::RecoveredState;
 use crate::config::Config;
 use crate::event::LogEvent;
 
-/// Opens the history of the recovered replicas. Entries that are applied again bring back what it lost in a crash. Blocking.
+/// Opens the history of the recovered replicas. Entries that are applied again bring back what it
+/// lost in a crash. Blocking.
 pub(super) fn open(config: &Config, state: &mut RecoveredState) -> Arc<History> {
     let applied: BTreeMap<u32, u64> = state
         .shards
         .iter()
         .map(|(group, rows)| (group - 1, rows.applied().0))
         .collect();
-    // Cluster time does not follow a jump forward. Where it leads the wall clock, that is earlier.
+    // Cluster time does not follow forward clock jumps. Use the earlier of cluster time and wall
+    // time.
     let times = state.shards.values_mut().map(|rows| {
         let time = rows.shard().time;
         ClockOffset::stored(rows).to_wall(time).min(time.0)

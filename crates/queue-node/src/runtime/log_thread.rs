@@ -1,7 +1,7 @@
-//! The log thread: one writer a device, for all groups of a node.
+//! The log thread: the single writer of a device, for all of a node's groups.
 //!
-//! It also decides when a segment is released, since it alone hears both conditions: all its entries are truncated in
-//! every group, and by the last durable flush of the state nothing in it lives.
+//! It also releases segments, since only it sees both conditions: all of a segment's entries are
+//! truncated in every group, and the last durable state flush shows no live data in it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
@@ -19,26 +19,28 @@ use crate::directory::Directory;
 use crate::event::{LogEvent, Mailboxes, RaftEvent, StateEvent};
 use crate::runtime::BodyRepairer;
 
-/// Octets that one call of the writer takes at most: a second buffer's worth fills while it flushes.
+/// Maximum bytes per call of the writer. About as much accumulates during a flush.
 const WRITE_BYTES_MAX: usize = 4 << 20;
 
-/// Pause after a write that found no room, before it is tried again: settles free segments in the meantime.
+/// Pause after a write that found no room, before it is tried again: settles free segments in the
+/// meantime.
 const NO_SPACE_PAUSE: Duration = Duration::from_millis(200);
 
-/// An idle log says by then that its last batch was durable.
+/// Idle time after which the log writes a durability marker for its last batch.
 const IDLE_MARK: Duration = Duration::from_millis(50);
 
-/// Log kept for lagging followers only, before one that was silent for long is left behind (a snapshot would be cheaper to send than more): a tenth of
-/// the disk, but no more than [`LOG_BUDGET_MAX`].
+/// Divisor of the disk size that gives the default budget for log retained only for lagging
+/// followers, up to [`LOG_BUDGET_MAX`]. Beyond that a snapshot is cheaper, so long-silent followers
+/// are left behind.
 const LOG_BUDGET_SHARE: u64 = 10;
 
-/// See [`LOG_BUDGET_SHARE`]; octets.
+/// Upper bound in bytes for the budget from [`LOG_BUDGET_SHARE`].
 const LOG_BUDGET_MAX: u64 = 20 << 30;
 
-/// How often room on the disk is looked at.
+/// Interval between disk usage checks.
 const DISK_SCAN: Duration = Duration::from_millis(500);
 
-/// What the log thread holds.
+/// State of the log thread.
 pub struct LogThread {
     pub writer: LogWriter,
     pub reader: LogReader,
@@ -48,35 +50,35 @@ pub struct LogThread {
     pub directory: Directory,
     pub health: super::Health,
     pub mender: BodyRepairer,
-    /// What lives in each segment, as of the last durable flush of the state.
+    /// Live data per segment, as of the last durable state flush.
     pub live: BTreeMap<u64, SegmentLiveData>,
     /// Index up to which each replica's rows are durable, by the same flush.
     pub applied: BTreeMap<u32, u64>,
-    /// What lives, or what is truncated, changed since segments were released.
+    /// Whether live data or truncation changed since segments were last released.
     pub may_release: bool,
-    /// Log that is kept for lagging followers, if it is said: octets.
+    /// Configured budget in bytes for log retained for lagging followers.
     pub budget: Option<u64>,
     /// How long a write may find no room before the replica node closes and opens again.
     pub no_space_timeout: Duration,
-    /// How fast it may write, if that is said.
+    /// Configured write rate limit.
     pub pace: Option<WriteThrottle>,
     /// When entries or bodies were last written.
     pub written_at: Instant,
-    /// Octets of the disk that the metadata store uses.
+    /// Bytes of the disk used by the metadata store.
     pub metadata_bytes: u64,
-    /// Octets of the disk that the history uses.
+    /// Bytes of the disk used by the history.
     pub history_bytes: u64,
 }
 
-/// A device that is given so many octets a second, and no more: each write takes its time. Nothing is saved up, so that
-/// whoever shares the device never sees a burst.
+/// Limits disk writes to a byte rate. Idle time earns no credit, so other users of the device never
+/// see a burst.
 pub struct WriteThrottle {
     per_second: NonZeroU64,
     free_at: Instant,
 }
 
 impl WriteThrottle {
-    /// A device that is free now.
+    /// Creates a limiter with no pending delay.
     pub fn new(per_second: NonZeroU64) -> WriteThrottle {
         let free_at = Instant::now();
         WriteThrottle {
@@ -85,7 +87,8 @@ impl WriteThrottle {
         }
     }
 
-    /// When a write that began at `begun` is over: no sooner than the ones before it and its own octets take.
+    /// Returns the earliest time at which a write started at `begun` may finish, given its size and
+    /// earlier writes.
     fn completion_time(&mut self, begun: Instant, bytes: usize) -> Instant {
         let micros = bytes as u64 * 1_000_000 / self.per_second;
         self.free_at = self.free_at.max(begun) + Duration::from_micros(micros);
@@ -93,7 +96,7 @@ impl WriteThrottle {
     }
 }
 
-/// A write found no room.
+/// Retry state of a write that found no space.
 struct Blocked {
     since: Instant,
     again: Instant,
@@ -110,7 +113,8 @@ impl LogThread {
             let pause = match &blocked {
                 Some(blocked) => IDLE_MARK.min(blocked.again.saturating_duration_since(now)),
                 None if !waiting.is_empty() => Duration::ZERO,
-                // One wake-up marks the last batch; the next ones find nothing to do before the scan.
+                // One wake-up marks the last batch; the next ones find nothing to do before the
+                // scan.
                 None if now < self.written_at + 2 * IDLE_MARK => IDLE_MARK,
                 None => next_scan.saturating_duration_since(now),
             };
@@ -200,7 +204,8 @@ impl LogThread {
                 let written = self.write_bodies(replica, &bodies);
                 match &written {
                     Ok(locations) => {
-                        // Before anything is released: the metadata do not refer to them yet.
+                        // Pin before any release, because the metadata does not refer to these
+                        // bodies yet.
                         let segments = locations.iter().map(|location| location.segment);
                         self.segments.pin(who, segments);
                     }
@@ -221,7 +226,8 @@ impl LogThread {
         true
     }
 
-    /// Writes what waits. `Ok(false)`: there is no room; what was not written stays in front, in order.
+    /// Writes the queued tasks. Returns `Ok(false)` if space ran out, leaving the unwritten tasks
+    /// in order at the front.
     fn write(&mut self, waiting: &mut VecDeque<WriteTask>) -> Result<bool, String> {
         while !waiting.is_empty() {
             let mut bytes = 0;
@@ -246,7 +252,8 @@ impl LogThread {
                     metrics::histogram!("postroad_log_flush_seconds").record(begun.elapsed());
                     metrics::counter!("postroad_log_bytes_total").increment(bytes as u64);
                     self.to.raft.handle(RaftEvent::Persisted(written));
-                    // At once: what comes before the next scan could take the room that is kept for settles.
+                    // Check immediately, or writes before the next scan could use the space
+                    // reserved for settles.
                     self.check_disk_full();
                 }
                 Err(WriteError::NoSpace { written, unwritten }) => {
@@ -268,14 +275,14 @@ impl LogThread {
         Ok(true)
     }
 
-    /// Says that the last batch was durable, and the STATE records that released segments wait for: a full disk gets
-    /// its room back by these, so they are written while mail waits for room as well.
+    /// Writes a durability marker and the STATE records that released segments are waiting for.
+    /// These free a full disk, so they are written even while mail is blocked.
     fn mark(&mut self) -> Result<bool, String> {
         let marked = self.writer.mark_if_idle();
         marked.map(|()| true).or_else(|e| self.failed(e))
     }
 
-    /// Nothing gave way: without what waits here, recovery finds a log that takes settles.
+    /// Reopens the node to drop the blocked writes, so that the recovered log can accept settles.
     fn reopen(&self) {
         self.health.reopen(
             "the queue's disk is full and mail that was under way stands before the settles that would free it; the \
@@ -294,8 +301,8 @@ impl LogThread {
         let raft = self.to.raft.clone();
         let mender = self.mender.clone();
         let entries = entries.to_vec();
-        // A thread of its own: the flush of everybody's mail must not wait for one follower's reads. There is one
-        // fetch a follower at a time, so their count is bounded by the peers.
+        // Use a separate thread so that flushes do not wait for a follower's reads. Each follower
+        // has one fetch at a time, which bounds the thread count.
         let nothing = raft.clone();
         let spawned = super::helpers::spawn("fetch", &self.health, move || {
             let mut read = Vec::new();
@@ -331,7 +338,8 @@ impl LogThread {
         }
     }
 
-    /// Writes a body again that came from another replica. Its segment is pinned until the durable state refers to it.
+    /// Rewrites a body fetched from another replica, pinning its segment until the durable state
+    /// refers to it.
     fn rewrite_body(&mut self, replica: u32, index: u64, from: Location, data: bytes::Bytes) {
         match self.write_bodies(replica, &[(index, data)]) {
             Ok(written) => {
@@ -348,7 +356,7 @@ impl LogThread {
                     pin,
                 });
             }
-            // Without room it stays damaged, and is tried again.
+            // If there is no space, the body stays corrupt and the repair is retried.
             Err(error) => self.report_if_fatal(&error),
         }
     }
@@ -363,7 +371,7 @@ impl LogThread {
         written
     }
 
-    /// What failed for good ends the node, whoever asked for the write.
+    /// Stops the node if the write error is fatal.
     fn report_if_fatal(&self, error: &WriteError) {
         if let Some(reason) = fatal(error) {
             self.to.raft.send(RaftEvent::Failed(reason));
@@ -378,7 +386,7 @@ impl LogThread {
         }
     }
 
-    /// From time to time: room, and what the log keeps for those that lag.
+    /// Updates disk metrics and checks the budget for log retained for lagging followers.
     fn update_disk_metrics(&mut self) {
         let disk = self.check_disk_full();
         metrics::gauge!("postroad_disk_used_bytes").set(disk.used as f64);
@@ -391,7 +399,7 @@ impl LogThread {
             .set_over_budget(kept > self.budget.unwrap_or(usual));
     }
 
-    /// Whether the disk is full: told to whoever takes mail.
+    /// Checks whether the disk is full and publishes any change.
     fn check_disk_full(&mut self) -> DiskUsage {
         let disk = self.segments.disk();
         if self.directory.own_full() != disk.full {
@@ -418,7 +426,7 @@ impl LogThread {
         disk
     }
 
-    /// The last words before a clean end.
+    /// Writes the remaining tasks before a clean shutdown.
     fn finish(mut self, mut waiting: VecDeque<WriteTask>) {
         if let Err(reason) = self.write(&mut waiting) {
             tracing::error!(reason, "the last write failed");
@@ -427,11 +435,12 @@ impl LogThread {
     }
 }
 
-/// Why this write ends the node for good; `None`: there was no room, which may come back.
+/// Returns the stop reason for a fatal write error, or `None` if the disk was only full.
 fn fatal(error: &WriteError) -> Option<String> {
     match error {
         WriteError::NoSpace { .. } => None,
-        // Pages are marked clean after a failed flush: a retry would succeed without the data (fsyncgate).
+        // Pages are marked clean after a failed flush: a retry would succeed without the data
+        // (fsyncgate).
         other => Some(format!(
             "the log cannot be written: {other}; this replica node stops for good"
         )),

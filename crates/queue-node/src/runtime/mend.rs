@@ -1,9 +1,10 @@
-//! Damaged bodies, and where whole ones come from: another replica.
+//! Repairs corrupt bodies from other replicas.
 //!
-//! A committed entry is the same on every replica (Raft's log matching), so (group, index) names its octets; the answer's
-//! digest says that they came over whole, and the messages' rows that they are what the edges took. What the durable state still refers to is written again and its reference
-//! moved; what nobody refers to is forgotten. Nothing of this is remembered over a restart: a start reads the whole log
-//! and finds the damage again.
+//! A committed entry is identical on every replica (Raft log matching), so (group, index)
+//! identifies its bytes. The response's digest verifies the transfer, and the digests in the
+//! message rows verify the content end to end. Bodies that the durable state refers to are
+//! rewritten and their rows updated; others are ignored. No repair state is persisted, because
+//! startup scans the whole log and finds the corruption again.
 
 mod proof;
 mod repair;
@@ -29,20 +30,20 @@ use replica::node::FetchEntry;
 use replica::state::StoredBodies;
 use wal::{Location, LogReader, ReadError};
 
-/// Damaged bodies that are kept in mind: some 64 GB of mail. More is no damage but a lost disk; the scrubber and the next
-/// start find what is left.
+/// Maximum corrupt bodies tracked: about 64 GB of mail. More than that indicates a lost disk. The
+/// scrubber and the next startup find the rest.
 pub const DAMAGED_MAX: usize = 65_536;
 
-/// Fetches that a node asks for, or answers, at once: each is at most 1.25 MiB.
+/// Maximum concurrent fetches that a node sends or serves. Each is at most 1.25 MiB.
 pub const FETCHES_AT_ONCE: usize = 4;
 
-/// A replica that does not answer a fetch within this time is passed by.
+/// Timeout for a fetch from one replica.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Pins of repairs are numbered from here, beyond those of others.
+/// First pin ID for repairs, above those used elsewhere.
 const FIRST_PIN: u64 = 1 << 62;
 
-/// Fetches what this disk does not give back. Shared.
+/// Fetches locally unreadable bodies from other replicas and repairs them. Clones share state.
 #[derive(Clone)]
 pub struct BodyRepairer {
     inner: Arc<Inner>,
@@ -55,7 +56,7 @@ struct Inner {
     tokio: tokio::runtime::Handle,
     channels: Mutex<BTreeMap<(u64, String), Channel>>,
     fetch_permits: Semaphore,
-    /// (group, index) of each, and where.
+    /// Locations of the corrupt entries, by (group, index).
     damaged: Mutex<BTreeMap<(u32, u64), Location>>,
     found: Notify,
     next_pin: AtomicU64,
@@ -73,7 +74,7 @@ struct Fetched {
 }
 
 impl BodyRepairer {
-    /// For the node that `handshake` identifies, with the log and the durable rows that it mends. Called within tokio.
+    /// Creates a repairer for the given log and rows. Must be called inside a tokio runtime.
     pub fn new(
         handshake: Handshake,
         config: Config,
@@ -100,8 +101,7 @@ impl BodyRepairer {
         }
     }
 
-    /// The octets at `location`, of this entry, are damaged: whoever found it says so here. They are mended if anything
-    /// refers to them.
+    /// Reports that the entry at `location` is corrupt. It is repaired if anything refers to it.
     pub fn report(&self, group: u32, index: u64, location: Location) {
         let mut damaged = self.damaged();
         if damaged.len() >= DAMAGED_MAX && !damaged.contains_key(&(group, index)) {
@@ -128,10 +128,11 @@ impl BodyRepairer {
         self.inner.next_pin.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A piece of a body that the log did not give back, from another replica; for as long as it takes it is damaged.
+    /// Reports a body as corrupt and fetches the requested piece from another replica.
     ///
     /// # Errors
-    /// A text: the segment was recycled, which is no damage, or nobody has it.
+    /// Returns a message if the segment was recycled, which is not corruption, or if no replica has
+    /// the body.
     pub async fn fetch_piece(
         &self,
         group: u32,
@@ -142,7 +143,7 @@ impl BodyRepairer {
         if matches!(error, ReadError::Recycled { .. }) {
             return Err(error.to_string());
         }
-        // Where it was read last: the collector may have moved it since the piece was made.
+        // Use the last location tried, since the garbage collector may have moved the body.
         self.report(group, piece.index, *location);
         let fetched = self.fetch(group, piece.index, *location, None).await;
         let data = fetched.map_err(|reason| format!("{error}; {reason}"))?.data;
@@ -156,7 +157,7 @@ impl BodyRepairer {
             .ok_or_else(|| "the reference reaches beyond the entry's data".to_owned())
     }
 
-    /// The same from a thread that may block.
+    /// Blocking version of [`BodyRepairer::fetch_piece`].
     ///
     /// # Errors
     /// See [`BodyRepairer::fetch_piece`].
@@ -170,7 +171,8 @@ impl BodyRepairer {
         tokio.block_on(self.fetch_piece(group, piece, unread))
     }
 
-    /// A whole entry for a follower that lags, from another replica. Blocks; for a thread of its own.
+    /// Fetches a whole entry from another replica for a lagging follower. Blocks, so call it on a
+    /// dedicated thread.
     ///
     /// # Errors
     /// See [`BodyRepairer::fetch_piece`].
@@ -190,11 +192,11 @@ impl BodyRepairer {
         Ok((fetched.context, fetched.data))
     }
 
-    /// A whole body for a snapshot, from another replica: its segment is pinned, so whatever the error is, it is damage.
-    /// Blocks; for a thread of its own.
+    /// Fetches a whole body from another replica for a snapshot. Its segment is pinned, so any read
+    /// error means corruption. Blocks, so call it on a dedicated thread.
     ///
     /// # Errors
-    /// A text: nobody has it.
+    /// Returns a message if no replica has the body.
     pub fn fetch_body_blocking(
         &self,
         group: u32,
@@ -209,7 +211,8 @@ impl BodyRepairer {
         Ok(fetched.data)
     }
 
-    /// Asks one replica after another. `whole`: the term of an entry whose command is wanted too.
+    /// Tries each other replica in turn. If `whole` is the entry's term, its command is fetched
+    /// too.
     async fn fetch(
         &self,
         group: u32,
@@ -221,7 +224,7 @@ impl BodyRepairer {
             .await
     }
 
-    /// The same, and not those nodes whose answer was of no use.
+    /// Like `fetch`, but skips the nodes in `refused`.
     async fn fetch_excluding(
         &self,
         refused: &BTreeSet<u64>,
@@ -325,7 +328,7 @@ impl BodyRepairer {
     }
 }
 
-/// The answer's octets, when they are those of the entry that lies at `location`.
+/// Returns the response's context and data if they match the entry at `location`.
 fn validate_response(
     group: u32,
     answer: v1::FetchEntryResponse,
@@ -352,7 +355,7 @@ fn validate_response(
     Ok((answer.context, answer.data))
 }
 
-/// What stands in an answer.
+/// Computes the digest included in a fetch response.
 pub fn digest(context: &[u8], data: &[u8]) -> Bytes {
     let mut digester = Digester::default();
     digester.update(context);

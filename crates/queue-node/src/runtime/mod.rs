@@ -45,12 +45,12 @@ use crate::peer::Peers;
 use queue::control::group_of;
 use replica::collect::{BodyReader, CollectEvent};
 
-/// How long leadership is given away before a node ends: a transfer takes milliseconds, and who cannot be told finds
-/// out by election.
+/// How long shutdown waits for leadership transfers. A transfer takes milliseconds; groups that
+/// miss it hold an election.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// Threads that do not end within this time hang in the disk: the process ends without them. Longer than the last flush
-/// of the state takes on a slow disk.
+/// Threads that have not stopped after this long are stuck on the disk, and the process exits
+/// without them. Longer than a final state flush on a slow disk.
 const THREAD_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why the threads ended without an error.
@@ -100,7 +100,7 @@ impl Threads {
         directory.set_client_address(config.node, &config.advertise_client);
         directory.set_own_state_machine(config.state_machine);
         if config.upgrade_after.is_zero() {
-            // Every node of the cluster has this program, so nothing is to be waited for.
+            // All nodes run this release, so the upgrade needs no delay.
             directory.set_allowed_version(config.state_machine);
         }
         let (recover_config, incarnation) = (config.clone(), handshake.incarnation());
@@ -298,12 +298,12 @@ impl Threads {
             history.close() && ended
         });
         let ended = match tokio::time::timeout(THREAD_SHUTDOWN_TIMEOUT, joined).await {
-            // Helpers that still use the store stop nobody but its next life.
+            // Helpers that still use the store matter only if the node is to reopen.
             Ok(helpers) => helpers.is_ok_and(|ended| ended) || !self.health.wants_reopen(),
             Err(_) => false,
         };
         if !ended {
-            // To open the log again beside a thread that may still write would be worse than to end.
+            // Exit rather than reopen the log while a thread may still be writing to it.
             let hangs =
                 "its threads do not end: the disk does not answer. Check the device".to_owned();
             return Err(Error::Stopped(self.health.stopped().unwrap_or(hangs)));

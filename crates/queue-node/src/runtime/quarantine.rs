@@ -1,5 +1,5 @@
-//! A replica node whose rows differ from those of a majority must not serve again, also not after a restart: a file in
-//! its data directory says so.
+//! Quarantine marker file. A node whose state diverges from the majority must not serve again, even
+//! after a restart.
 
 use std::fs;
 use std::io::Write as _;
@@ -7,16 +7,16 @@ use std::path::Path;
 
 use crate::config::Error;
 
-/// Its text is the reason, for people.
+/// The marker file. Contains the human-readable reason.
 const FILE: &str = "QUARANTINED";
 
-/// Refuses a directory that was put aside.
+/// Rejects a quarantined data directory.
 ///
 /// # Errors
-/// [`Error::Identity`] with the reason that was written then.
+/// [`Error::Identity`] with the recorded reason.
 pub fn check(dir: &Path) -> Result<(), Error> {
     let path = dir.join(FILE);
-    // The reason may have rotted: that it is there is what counts, and what can be read of it is said.
+    // The content may be corrupt. Only the file's existence matters, so decode the reason lossily.
     match fs::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         Err(source) => Err(Error::System {
@@ -31,7 +31,8 @@ pub fn check(dir: &Path) -> Result<(), Error> {
     }
 }
 
-/// Puts a directory aside. Where that fails, the next comparison after a restart finds the same, some minutes later.
+/// Quarantines a data directory. If this fails, the digest comparison detects the divergence again
+/// a few minutes after a restart.
 pub fn mark(dir: &Path, reason: &str) {
     let path = dir.join(FILE);
     let written = fs::File::create(&path).and_then(|mut file| {

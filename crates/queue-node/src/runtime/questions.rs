@@ -1,4 +1,5 @@
-//! Read-only questions about a shard, answered on the state thread from applied rows; and reads of header blocks.
+//! Read-only shard queries, answered on the state thread from applied state, and reads of message
+//! headers.
 
 mod limited;
 pub mod tenant;
@@ -18,11 +19,11 @@ use crate::event::{ShardRequest, StateEvent};
 use crate::runtime::BodyRepairer;
 pub use limited::LeaderView;
 
-/// Items or destinations of an answer when the request names no limit.
+/// Default number of items or destinations per response.
 const DEFAULT_PAGE_SIZE: usize = 1_000;
 
 impl ShardRequest {
-    /// The shard that it is about.
+    /// Returns the shard being queried.
     pub fn shard(&self) -> u32 {
         match self {
             ShardRequest::Summary(r, _) => r.shard,
@@ -34,7 +35,8 @@ impl ShardRequest {
         }
     }
 
-    /// Another node knows. Whoever asked may have gone; then nobody is answered.
+    /// Responds with a redirect to the leader. Send errors are ignored because the caller may have
+    /// disconnected.
     pub fn not_leader(self, leader_address: String) {
         let not_leader = Some(v1::NotLeader {
             leader_address: leader_address.clone(),
@@ -62,7 +64,7 @@ impl ShardRequest {
     }
 }
 
-/// Answers any question but Act and OfTenant.
+/// Answers any query except `Act` and `OfTenant`.
 pub fn answer(question: ShardRequest, rows: &mut impl ShardRows, live: &LeaderView<'_>) {
     match question {
         ShardRequest::Summary(request, to) => drop(to.send(summary(&request, rows, live))),
@@ -170,7 +172,8 @@ fn list(
     }
 }
 
-/// An address as rows have it: people type U-labels and upper case. What is no address matches nothing.
+/// Normalizes user input (U-labels, upper case) to the stored address form. An invalid address
+/// matches nothing.
 fn normalize_address(address: String) -> String {
     mail::Mailbox::parse(&address, true).map_or(address, |mailbox| mailbox.to_string())
 }
@@ -226,7 +229,8 @@ fn item_summary(
     summary
 }
 
-/// Why an item was not delivered, with the code where it is a reply, and with the host where that was no reply to the mail.
+/// Describes why an item was not delivered. Includes the SMTP code if any, and the host if it
+/// rejected the connection.
 fn deferral_reason(item: &Item, last: Option<&RecipientResult>) -> String {
     match last {
         None => item.reason.to_string(),
@@ -290,7 +294,7 @@ fn show(
     }
 }
 
-/// The pieces of a range of a body; empty when the message is gone.
+/// Returns the log locations of a body range, or nothing if the message no longer exists.
 fn locate(request: &v1::FetchRequest, rows: &mut impl ShardRows) -> Vec<BodyPiece> {
     let Ok(id) = message_id(&request.message) else {
         return Vec::new();
@@ -327,7 +331,8 @@ fn locate(request: &v1::FetchRequest, rows: &mut impl ShardRows) -> Vec<BodyPiec
 /// Reads a piece of a body. Blocking.
 ///
 /// # Errors
-/// The message ended meanwhile, or the disk does not give it back; and where it should lie.
+/// The message has left the queue, or the disk read failed. The error includes the expected
+/// location.
 pub fn read_piece(
     reader: &BodyReader,
     group: u32,
@@ -337,7 +342,7 @@ pub fn read_piece(
     reader.read_data(piece.location, group, piece.index, offset, length)
 }
 
-/// Reads a body whole; what this disk does not give back comes from another replica.
+/// Reads a complete body, fetching locally unreadable pieces from another replica.
 fn read_all(
     reader: &BodyReader,
     mender: &BodyRepairer,
@@ -353,12 +358,14 @@ fn read_all(
     Ok(all.freeze())
 }
 
-/// A header block that a report waits for: group, decision, and where the header lies.
+/// A request to read a message header for a DSN: Raft group, pending decision and header location.
 pub type HeaderRead = (u32, PendingHeaderRead, Vec<BodyPiece>);
 
-/// The thread that reads header blocks, one after another: a burst of failures with an old backlog must not become a
-/// burst of threads. What waits is bounded by the settles that a node takes at once. A report without the header is
-/// better than none, so an error is logged and the decision goes on. Ends with the state thread.
+/// Reads message headers sequentially, so that a burst of failures in an old backlog does not spawn
+/// a burst of threads. The queue is bounded by the node's limit on concurrent settle requests.
+///
+/// A DSN without the header is better than none, so read errors are only logged. Exits with the
+/// state thread.
 pub fn read_headers(
     reader: &BodyReader,
     mender: &BodyRepairer,

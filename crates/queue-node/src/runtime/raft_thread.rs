@@ -1,4 +1,5 @@
-//! The Raft groups of a node. They run in the Raft thread or in a sender's ([`crate::mailbox`]), and never block on disk.
+//! The Raft groups of a node. They run in the Raft thread or in a sender's ([`crate::mailbox`]),
+//! and never block on disk.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::ControlFlow;
@@ -20,14 +21,15 @@ use crate::event::{AppendReply, LogEvent, RaftEvent, SnapshotWork, StateEvent};
 use crate::mailbox::Worker;
 use crate::peer::Peers;
 
-/// What the Raft thread holds.
+/// State of the Raft thread.
 pub struct RaftThread {
     pub groups: BTreeMap<u32, Group>,
     pub ticks: Ticks,
     pub heartbeats: Heartbeats,
-    /// Group and index up to which the state thread has applied. It is read before each event and tick, and does not wake this thread.
+    /// Applied index per group, from the state thread. Polled before each event and tick; does not
+    /// wake this thread.
     pub applied: Receiver<(u32, u64)>,
-    /// This round is the last.
+    /// Whether to stop after the current round.
     pub stopping: bool,
     pub state: StateOutbox,
     /// The groups that this node leads.
@@ -37,11 +39,11 @@ pub struct RaftThread {
     pub snapshots: Snapshots,
     pub directory: Directory,
     pub health: super::Health,
-    /// Index up to which each group's rows are durable here: by the last flush of the state.
+    /// Durable applied index per group, as of the last state flush.
     pub durable: BTreeMap<u32, u64>,
     /// Nodes with a full disk.
     pub disk_full_nodes: BTreeSet<u64>,
-    /// Replies of proposals that are answered at commit.
+    /// Reply channels for proposals that are acknowledged at commit.
     pub replies: HashMap<Ticket, AppendReply>,
 }
 
@@ -90,7 +92,8 @@ impl RaftThread {
     }
 
     fn handle_event(&mut self, event: RaftEvent) {
-        // First, because the state thread may have sent the event after it had applied.
+        // Update applied indexes first, because the state thread may have sent the event after
+        // applying.
         self.poll_applied();
         match event {
             RaftEvent::Peer(messages) => {
@@ -109,7 +112,7 @@ impl RaftThread {
             RaftEvent::Persisted(written) => {
                 for w in written {
                     let (number, locations) = (w.number, w.locations);
-                    // What an earlier replica of the group wrote is nothing to this one.
+                    // Ignore writes made by an earlier replica of the same group.
                     let group = self.groups.get_mut(&group_of(w.group));
                     if let Some(group) = group.filter(|group| group.log_group() == w.group) {
                         group.handle(Input::Persisted { number, locations });
@@ -240,7 +243,7 @@ impl RaftThread {
         if tickets.is_empty() && entries.is_empty() {
             return;
         }
-        // Raft does not campaign before a change of members is applied.
+        // Raft does not campaign until a membership change is applied.
         let changes_members = entries
             .iter()
             .any(|entry| entry.kind != wal::EntryKind::Normal);
@@ -261,7 +264,8 @@ impl RaftThread {
             tickets: std::mem::take(tickets),
             entries: std::mem::take(entries),
         };
-        // A follower's entries are applied with the next other event, or at the latest with the next beat.
+        // A follower's entries are applied with the next event, or with the next heartbeat at the
+        // latest.
         match is_awaited {
             true => self.state.send(event),
             false => self.state.hold(event, bytes),
@@ -288,7 +292,7 @@ impl RaftThread {
             Action::Role {
                 role, term, leader, ..
             } => {
-                // What was committed before belongs to the role before.
+                // Forward entries committed under the previous role first.
                 self.forward_committed(id, tickets, entries);
                 self.directory
                     .set_leader(id, term, leader.map_or(0, node_of));
@@ -335,7 +339,7 @@ impl RaftThread {
                 self.forward_committed(id, tickets, entries);
                 self.snapshot(id, action);
             }
-            // Taken by the caller.
+            // Handled by the caller.
             Action::Write(_)
             | Action::Apply(_)
             | Action::Committed { .. }

@@ -1,4 +1,4 @@
-//! Opens what a node has on disk and makes its groups from it.
+//! Startup recovery: opens the on-disk state and rebuilds the Raft groups.
 
 #[cfg(test)]
 mod tests;
@@ -19,43 +19,44 @@ use wal::{
     DamagedEntry, Log, LogConfig, LogReader, LogWriter, RecoveredGroup, WriteError, WriteTask,
 };
 
-/// Octets of entries that all groups of a node keep in memory.
+/// Size in bytes of the entry cache shared by all groups on a node.
 const CACHE_BYTES: usize = 64 << 20;
 
-/// Rows that are looked at at once for what lay in a segment that is missing.
+/// Rows per batch when scanning for bodies in missing segments.
 const SCAN_BATCH_ROWS: usize = 4_096;
 
-/// Stands among the replicas that are gone as a sign that this directory has started before. No group has this number.
+/// Sentinel replica tombstone that marks a directory as initialized. No group has this number.
 const INITIALIZED_MARKER: u32 = u32::MAX;
 
-/// What the state thread begins with.
+/// Initial state of the state thread.
 pub struct RecoveredState {
     pub store: Store,
     pub control: Option<GroupState>,
     pub shards: BTreeMap<u32, GroupState>,
-    /// The version of the placement that a replica was made for, by what the log calls it.
+    /// The placement version at which each replica was created, by log group ID.
     pub placement_versions: BTreeMap<u32, u64>,
-    /// Replicas that this node had, by what the log calls them.
+    /// Log group IDs of replicas removed from this node.
     pub removed_replicas: BTreeSet<u32>,
     pub budget: Arc<CacheBudget>,
 }
 
-/// What a node begins with.
+/// The result of recovering a node.
 pub struct Recovered {
     pub writer: LogWriter,
     pub reader: LogReader,
     pub groups: BTreeMap<u32, Group>,
     pub voters: BTreeMap<u32, Vec<u64>>,
     pub state: RecoveredState,
-    /// Entries whose octets must come from another replica if anything needs them.
+    /// Damaged entries, to be fetched from another replica if needed.
     pub damaged: Vec<DamagedEntry>,
 }
 
-/// Begins the log of a store that is about to take part for the first time. Blocking.
+/// Initializes the log of a store that joins the cluster for the first time. Blocking.
 pub fn initialize_log(config: &Config, incarnation: u128) -> Result<(), Error> {
     create_initial_replicas(config, &Store::open(&config.dir, StoreConfig::default())?)?;
     let mut log_config = log_config(config, incarnation);
-    // Opened for a moment only: no thread of it may prepare segments when it is opened again.
+    // The log is opened only briefly. No background thread may still be preparing segments when it
+    // is reopened.
     log_config.background = false;
     let (mut writer, _, _) = Log::open(&config.dir.join("log"), log_config)?;
     writer.begin().map_err(|e| match e {
@@ -73,17 +74,17 @@ fn log_config(config: &Config, incarnation: u128) -> LogConfig {
     log_config
 }
 
-/// Opens metadata and log and makes the groups. Blocking.
+/// Opens the metadata store and log, and builds the Raft groups. Blocking.
 ///
 /// # Errors
-/// [`Error::Damaged`]: what this node promised is damaged or gone; the text says what and where.
+/// [`Error::Damaged`]: acknowledged data is corrupt or missing. The message says what and where.
 pub fn recover(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
     open(config, incarnation).map_err(|error| match error {
         Error::Log(error) if error.is_damage() => Error::Damaged {
             node: config.node,
             source: Box::new(Error::Log(error)),
         },
-        // Names the node: whoever reads this has several, and one of them is to be replaced.
+        // Include the node ID so that the operator knows which node to replace.
         Error::Store(StoreError::Lost { .. }) | Error::Group(_) | Error::Recovered(_) => {
             Error::Damaged {
                 node: config.node,
@@ -94,7 +95,7 @@ pub fn recover(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
     })
 }
 
-/// Recovery gave up in a way that nobody foresaw: the metadata store may panic over files that are not what it wrote.
+/// Builds the error for a panic during recovery. The metadata store may panic on corrupt files.
 pub fn panic_error(config: &Config, how: &str) -> Error {
     let text = format!(
         "recovery of {} failed ({how}; its message stands above): what is on the disk cannot be used. Keep the directory for \
@@ -108,7 +109,8 @@ pub fn panic_error(config: &Config, how: &str) -> Error {
     }
 }
 
-/// The metadata come first: how far they reach says which damage of the log can be mended.
+/// Opens the metadata before the log, because the applied indexes determine which log damage is
+/// repairable.
 fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
     let store = Store::open(&config.dir, StoreConfig::default())?;
     let replicas = store.replicas()?;
@@ -186,8 +188,9 @@ fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
     })
 }
 
-/// Bodies whose segment is not there: the log does not miss one of which all entries are truncated, or one of the
-/// collector, but the rows do. There is no table of rows by segment, so all are passed by, where something is missing.
+/// Finds bodies in missing segments. The log does not notice a missing segment that is fully
+/// truncated or was written by the collector, but rows may still reference it. Rows are not indexed
+/// by segment, so all are scanned if any segment is missing.
 fn lost(store: &Store, writer: &LogWriter) -> Result<Vec<DamagedEntry>, StoreError> {
     let there: BTreeSet<u64> = writer.segments().list().iter().map(|it| it.id).collect();
     let mut missing = store.segments_live();
@@ -238,8 +241,8 @@ fn log_torn_tail(found: &wal::RecoveredLog) {
     }
 }
 
-/// A crash between the rows of a snapshot and the log leaves a log that ends before them, or has other entries there: it
-/// begins at the snapshot then, as it would have.
+/// Completes an interrupted snapshot install. A crash between installing the rows and resetting the
+/// log leaves a short or conflicting log, which is then reset to the snapshot.
 fn finish_install(
     store: &Store,
     replica: u32,
@@ -247,7 +250,7 @@ fn finish_install(
     found: &mut RecoveredGroup,
     writer: &mut LogWriter,
 ) -> Result<(), Error> {
-    // Once anything more is applied, the log was durable.
+    // If later entries were applied, the log reset was already durable.
     if store.installed(replica)? != Some(applied) || found.term_of(applied.0) == Some(applied.1) {
         return Ok(());
     }
@@ -276,8 +279,8 @@ fn finish_install(
     Ok(())
 }
 
-/// The first replicas of a store that is about to take part for the first time: all first nodes compute the same map. A
-/// node that is added gets its replicas from the control group.
+/// Creates the initial replicas of a new store. All bootstrap nodes compute the same placement. A
+/// node added later gets its replicas from the control group.
 fn create_initial_replicas(config: &Config, store: &Store) -> Result<(), Error> {
     if !store.replicas()?.is_empty() {
         return Ok(());
@@ -292,11 +295,11 @@ fn create_initial_replicas(config: &Config, store: &Store) -> Result<(), Error> 
             }
         }
     }
-    // From now on it is known that the first start is over, whatever becomes of the replicas.
+    // Record that the first start is complete, even if all replicas are removed later.
     Ok(store.mark_removed(INITIALIZED_MARKER)?)
 }
 
-/// What a group's log begins with.
+/// Returns a group's initial membership.
 pub fn initial_membership(placement: &Placement) -> Membership {
     Membership {
         voters: placement.voters.iter().copied().collect(),
@@ -333,7 +336,7 @@ fn group(
     Ok(Group::new(group, log, recovered.hard_state, applied)?)
 }
 
-/// The two ways in which a group's log can be unusable, as text.
+/// Error message for an unusable group log: a gap or an unreadable entry.
 struct GroupLogError(String);
 
 impl From<LogGapError> for GroupLogError {

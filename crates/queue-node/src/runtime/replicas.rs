@@ -1,4 +1,4 @@
-//! Replicas that come and go on the Raft thread, and what is told of them.
+//! Replica creation, removal and status reporting on the Raft thread.
 
 use proto::v1;
 use queue::control::node_of;
@@ -9,7 +9,7 @@ use super::raft_thread::RaftThread;
 use crate::event::StateEvent;
 
 impl RaftThread {
-    /// A replica that this node has from now on.
+    /// Adds a replica to this node.
     pub(super) fn create(&mut self, mut group: Group) {
         let id = group.status().group;
         for node in &self.disk_full_nodes {
@@ -18,7 +18,7 @@ impl RaftThread {
         self.groups.insert(id, group);
     }
 
-    /// The members of a group are others than before.
+    /// Tells a group which nodes have full disks. Called after a membership change.
     pub(super) fn notify_full_disks(&mut self, group: u32) {
         if let Some(group) = self.groups.get_mut(&group) {
             for node in &self.disk_full_nodes {
@@ -27,10 +27,11 @@ impl RaftThread {
         }
     }
 
-    /// A replica that this node shall not have any more. Whoever waits gets an answer first; the state thread is told when
-    /// nothing of it comes any more. One that a leader counts on stays, until no leader does: the control group's leader
-    /// may be cut off from those that know better, and what it saw to be settled can have been undone since by a leader
-    /// with an older plan.
+    /// Removes a replica. Pending proposals are answered first, and the state thread is notified
+    /// after the replica's last event.
+    ///
+    /// A replica stays as long as a leader depends on it: the control group's leader may be
+    /// partitioned, and a leader with an older plan may have undone a change that looked complete.
     pub(super) fn destroy(&mut self, id: u32, peer: u64) {
         if let Some(group) = self.groups.get_mut(&id)
             && group.peer() == peer
@@ -50,7 +51,7 @@ impl RaftThread {
     }
 }
 
-/// Tells a group that the disk of a node, which may have a replica of it, is full or not.
+/// Tells a group whether the disk of `node` is full, if that node hosts one of its replicas.
 pub fn set_disk_full(group: &mut Group, node: u64, full: bool) {
     let members = group.members();
     let all = members.voters.iter().chain(&members.learners);
@@ -65,7 +66,7 @@ pub fn set_disk_full(group: &mut Group, node: u64, full: bool) {
     }
 }
 
-/// What the control group's leader hears of a replica.
+/// Builds a replica's status report for the control group's leader.
 pub fn report(s: &GroupStatus) -> v1::ReplicaReport {
     let peers = s.peers.iter().map(|p| v1::PeerReport {
         peer: p.peer,

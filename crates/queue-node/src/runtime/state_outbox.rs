@@ -1,13 +1,15 @@
-//! What the Raft thread tells the state thread, in order. Events that nobody waits for do not wake it.
+//! Ordered event queue from the Raft thread to the state thread. Non-urgent events are buffered to
+//! avoid wake-ups.
 
 use std::sync::mpsc::Sender;
 
 use crate::event::StateEvent;
 
-/// Octets of entries that are held at most: a small part of what a replica may have unapplied, and little to catch up on for a new leader.
+/// Maximum entry bytes buffered. Small relative to a replica's unapplied limit, so a new leader
+/// catches up quickly.
 const HELD_BYTES_MAX: u64 = 1 << 20;
 
-/// See the module.
+/// Buffers events for the state thread, preserving their order.
 pub struct StateOutbox {
     to: Sender<StateEvent>,
     held: Vec<StateEvent>,
@@ -23,13 +25,13 @@ impl StateOutbox {
         }
     }
 
-    /// Sends an event, after all that are held.
+    /// Sends all buffered events, then `event`.
     pub fn send(&mut self, event: StateEvent) {
         self.held.push(event);
         self.flush();
     }
 
-    /// Holds an event with this many octets of entries until the next one is sent.
+    /// Buffers an event with `bytes` of entries until the next send.
     pub fn hold(&mut self, event: StateEvent, bytes: u64) {
         self.held.push(event);
         self.held_bytes += bytes;
@@ -38,11 +40,11 @@ impl StateOutbox {
         }
     }
 
-    /// Sends what is held.
+    /// Sends all buffered events.
     pub fn flush(&mut self) {
         self.held_bytes = 0;
         for event in self.held.drain(..) {
-            // A state thread that has ended needs no more.
+            // The state thread may have exited.
             let _ = self.to.send(event);
         }
     }

@@ -1,9 +1,9 @@
-//! Telling every node who there is and where the groups shall be, and hearing what it holds: the hands and eyes of the
-//! control group's leader. It runs on every node and does something only where orders are published.
+//! Distributes the node list and replica placements from the control group's leader, and collects
+//! each node's status. Runs on every node but is active only where orders are published.
 //!
-//! What is told is what the control group has committed, each placement with its version; so what arrives twice, late or
-//! from a leader of yesterday changes nothing. A group moves by its own leader, which proposes one step after another
-//! through the group's own log ([`replica::node::Plan`]); nothing of the way is kept anywhere else.
+//! Only committed, versioned placements are sent, so duplicate, late or stale-leader requests have
+//! no effect. Each group's own leader moves it step by step through the group's log
+//! ([`replica::node::Plan`]). No intermediate state is stored elsewhere.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,28 +22,29 @@ use crate::config::Config;
 use crate::event::{Mailboxes, RaftEvent, StateEvent};
 use crate::peer::Peers;
 
-/// Between two rounds. A node learns of a change within this; each round costs a few kilobytes a node.
+/// Interval between rounds. Nodes learn of a change within this time. A round costs a few kilobytes
+/// per node.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// A node that does not answer within this is asked again in a later round.
+/// Response timeout. A node that times out is retried in a later round.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a node does with what it is told.
+/// Handles placement requests from the control group's leader.
 #[derive(Clone)]
 pub struct SteerHandler {
-    /// Who this node is, and whom it knows.
+    /// This node's identity and its known peers.
     pub handshake: Handshake,
-    /// To the threads.
+    /// Mailboxes of the node's threads.
     pub mailboxes: Mailboxes,
     /// The streams to other nodes.
     pub peers: Peers,
-    /// Who leads and where nodes are.
+    /// Group leaders and node addresses.
     pub directory: crate::directory::Directory,
     /// A node may leave only after it has handed over its history.
     pub history: Arc<history_service::History>,
 }
 
 impl SteerHandler {
-    /// Takes what the control group's leader says, and reports.
+    /// Applies a request from the control group's leader and returns this node's status.
     pub async fn handle(&self, name: &str, request: &v1::SteerRequest) -> v1::SteerReport {
         let mut report = self.handshake.report();
         if let Err(refusal) = self.handshake.apply_steer_request(name, request) {
@@ -90,7 +91,7 @@ fn order(wire: &v1::GroupOrder) -> GroupOrder {
     }
 }
 
-/// Tells all nodes, round after round, while this node leads the control group.
+/// Periodically sends orders to all nodes while this node leads the control group.
 pub async fn steer(
     config: Config,
     handler: SteerHandler,

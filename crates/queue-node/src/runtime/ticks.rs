@@ -1,5 +1,6 @@
-//! When Raft ticks. While no election can be near, the ticks between two beats wake no thread: they are caught up on before
-//! the next event, so every group counts the same ticks before the same events.
+//! Raft tick scheduling. While no election is imminent, ticks between heartbeats do not wake the
+//! thread. They are processed before the next event, so every group sees the same order of ticks
+//! and events.
 
 use std::time::{Duration, Instant};
 
@@ -7,17 +8,17 @@ use replica::node::{ELECTION_TICKS, TICK_MS};
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
 
-/// Ticks between two beats, at which heartbeats leave: 200 ms.
+/// Ticks per heartbeat interval (200 ms).
 pub const BEAT_TICKS: usize = 4;
 
-// Two beats in a row may be lost before a follower campaigns or a leader steps down.
+// Two consecutive heartbeats may be lost before a follower campaigns or a leader steps down.
 const _: () = assert!(3 * BEAT_TICKS < ELECTION_TICKS.start);
 
-/// See the module.
+/// Schedules Raft ticks and heartbeats.
 pub struct Ticks {
     next: Instant,
     since_beat: usize,
-    /// The ticks before the next beat wake no thread.
+    /// Whether ticks before the next heartbeat skip waking the thread.
     deferred: bool,
 }
 
@@ -38,12 +39,12 @@ impl Ticks {
         }
     }
 
-    /// Lets the ticks before the next beat wait.
+    /// Defers the ticks before the next heartbeat.
     pub fn defer(&mut self) {
         self.deferred = true;
     }
 
-    /// Takes the deferred ticks whose time has passed.
+    /// Consumes the deferred ticks that are overdue and returns their count.
     pub fn overdue(&mut self, now: Instant) -> usize {
         let before = self.since_beat;
         while self.waiting() > 0 && now >= self.next {
@@ -53,8 +54,8 @@ impl Ticks {
         self.since_beat - before
     }
 
-    /// Takes the next tick if it is due. After a pause (SIGSTOP, a loaded machine) there is one beside the deferred ones, not a storm of them:
-    /// an election needs time in which the others could be heard.
+    /// Consumes the next tick if it is due. After a pause (SIGSTOP, overload), only one tick fires
+    /// besides the deferred ones, so that peers can be heard before an election starts.
     pub fn due(&mut self, now: Instant) -> Option<Tick> {
         if self.waiting() > 0 || now < self.next {
             return None;
@@ -68,7 +69,7 @@ impl Ticks {
         })
     }
 
-    /// When the thread must run without an event.
+    /// Returns when the thread must wake if no event arrives.
     pub fn wake(&self) -> Instant {
         self.next + TICK * self.waiting() as u32
     }
@@ -85,7 +86,7 @@ impl Ticks {
 mod tests {
     use super::*;
 
-    /// Ticks that have just given a beat, and the time of it.
+    /// Returns a scheduler that has just produced a heartbeat, and the heartbeat's time.
     fn at_a_beat() -> (Ticks, Instant) {
         let mut ticks = Ticks::new(Instant::now());
         for _ in 1..BEAT_TICKS {

@@ -1,4 +1,5 @@
-//! The Queue and Admin services: rights first, then the streams and questions.
+//! The Queue and Admin gRPC services. Each call is authorized before it opens a stream or runs a
+//! query.
 
 use futures::StreamExt;
 use leader::UpgradeChoice;
@@ -13,13 +14,14 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{AppendAnswers, ResponseStream, Services, SettleAnswers};
 use crate::event::{MembersCall, RaftEvent, ShardRequest, StateEvent, UpgradeCommand};
 
-/// The largest range that one Fetch gives, octets.
+/// Maximum bytes returned by one Fetch call.
 const FETCH_BYTES_MAX: u32 = 1 << 20;
 
 /// The caller chooses the actor's name, so only this many characters of it are logged.
 const ACTOR_CHARS_MAX: usize = 512;
 
-/// An administration request that no thread answers within this time: the node is overloaded or stopping.
+/// Timeout for a thread to answer an admin request. Exceeding it means the node is overloaded or
+/// stopping.
 const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 #[tonic::async_trait]
@@ -120,7 +122,7 @@ impl Admin for Services {
         let (to, groups) = oneshot::channel();
         self.mailboxes.raft.send(RaftEvent::Status(to));
         let groups = tokio::time::timeout(ANSWER_TIMEOUT, groups).await;
-        // A node that has stopped still says why.
+        // A stopped node has no groups to report, but still returns why it stopped.
         let groups = groups.ok().and_then(Result::ok).unwrap_or_default();
         let topology = self.directory.watch().borrow().clone();
         let (disk, space) = (self.health.disk(), self.health.space());
@@ -284,7 +286,7 @@ impl Admin for Services {
 }
 
 impl Services {
-    /// Reads a range of a body. The caller has checked the right to it.
+    /// Reads a range of a body. The caller must have authorized the request.
     async fn read_range(&self, mut request: v1::FetchRequest) -> Result<v1::FetchResponse, Status> {
         request.length = request.length.min(FETCH_BYTES_MAX);
         let group = request.shard + 1;
@@ -300,7 +302,8 @@ impl Services {
                 });
             }
         };
-        // No data: the message is not in the queue any more, or the range is beyond its body.
+        // The data is empty if the message has left the queue or the range is past the end of its
+        // body.
         let data = self.read(group, pieces).await.map_err(Status::data_loss)?;
         Ok(v1::FetchResponse {
             data,
@@ -308,7 +311,8 @@ impl Services {
         })
     }
 
-    /// Checks the caller's right, and limits the question to the caller's tenant if there is one.
+    /// Runs a query about queued mail. Authorizes the caller and scopes the query to the caller's
+    /// tenant, if any.
     async fn query_mail<R, T>(
         &self,
         request: Request<R>,

@@ -1,4 +1,4 @@
-//! The Append stream: frames in, answers by request id out, in any order.
+//! The Append stream. Responses carry the request ID and may be sent in any order.
 
 use futures::TryStreamExt;
 use leader::AppendKind;
@@ -11,7 +11,8 @@ use tonic::Status;
 use super::{APPEND_BYTES_MAX, AppendAnswers, BatchedStream, Services};
 use crate::event::{AppendCall, AppendReply, StateEvent};
 
-/// What a request costs at the door beside its body: the rows and tasks that wait with it.
+/// Bytes charged to each request for admission control, in addition to its body. Covers its pending
+/// rows and tasks.
 const REQUEST_OVERHEAD: usize = 1024;
 
 impl Services {
@@ -41,7 +42,8 @@ impl Services {
                     (REQUEST_OVERHEAD + request_body_len(&request)).min(APPEND_BYTES_MAX) as u32;
                 let permit = match self.appends.clone().try_acquire_many_owned(size) {
                     Ok(permit) => permit,
-                    // Nothing more is read until there is room; what was taken apart so far goes on meanwhile.
+                    // Stop reading until capacity is available, but forward the requests parsed so
+                    // far.
                     Err(_) => {
                         self.forward_appends(&mut calls);
                         let acquired = self.appends.clone().acquire_many_owned(size).await;

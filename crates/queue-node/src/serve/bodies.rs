@@ -1,4 +1,4 @@
-//! Reads bodies from the log for handouts and fetches.
+//! Reads message bodies from the log for lease handouts and Fetch calls.
 
 use bytes::Bytes;
 use leader::{BodyPiece, Outgoing};
@@ -6,14 +6,15 @@ use replica::collect::BodyReadError;
 
 use super::Services;
 
-/// Octets of bodies that one visit to a blocking thread reads, but for a single body that has more. The visit costs more than a small
-/// body in the page cache does; the first body waits for the last.
+/// Maximum body bytes read per blocking task, unless a single body is larger. Batching helps
+/// because the task costs more than reading a small cached body, but the first body must wait for
+/// the last.
 const READ_BYTES_MAX: u64 = 1 << 20;
 
-/// The pieces of one body, as this node's disk gave them.
+/// The result of reading each piece of one body from the local disk.
 pub(super) type ReadPieces = Vec<Result<Bytes, BodyReadError>>;
 
-/// The bodies that the first events need, with their groups.
+/// Returns the next batch of bodies to read for `events`, each with its Raft group.
 pub(super) fn next_reads(events: &[Outgoing]) -> Vec<(u32, Vec<BodyPiece>)> {
     let (mut reads, mut bytes) = (Vec::new(), 0);
     for outgoing in events {
@@ -36,7 +37,7 @@ impl Services {
         self.assemble_body(group, &pieces, read.remove(0)).await
     }
 
-    /// Reads the pieces of several bodies, in their order.
+    /// Reads the pieces of several bodies, preserving their order.
     pub(super) async fn read_pieces(
         &self,
         bodies: Vec<(u32, Vec<BodyPiece>)>,
@@ -50,7 +51,7 @@ impl Services {
         read.await.map_err(|e| e.to_string())
     }
 
-    /// Puts a body together. A piece that could not be read comes from another replica.
+    /// Assembles a body, fetching unreadable pieces from another replica.
     pub(super) async fn assemble_body(
         &self,
         group: u32,

@@ -1,4 +1,4 @@
-//! The Config service: documents in, documents out, and who has them.
+//! The Config service: stores config documents, streams them to nodes and tracks acknowledgements.
 
 use std::time::Duration;
 
@@ -13,9 +13,10 @@ use super::{ResponseStream, Services, tenant_resources};
 use crate::config_broadcaster::ConfigBroadcaster;
 use crate::event::{PutCall, StateEvent};
 
-/// A watcher hears at least so often that all is as it was; after three times as long without a word it asks elsewhere.
+/// Heartbeat interval of a config watch. A watcher that receives nothing for three intervals tries
+/// another node.
 const WATCH_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
-/// Frames ahead of the HTTP/2 window: each is up to a quarter MiB.
+/// Frames buffered ahead of the HTTP/2 window. Each is up to 256 KiB.
 const FRAMES_AHEAD: usize = 2;
 
 #[tonic::async_trait]
@@ -144,7 +145,8 @@ fn check_name(name: &str) -> Result<(), Status> {
     }
 }
 
-/// Tells all and then every change. `None`: whoever watched is gone, or has to begin again; else this node does not lead.
+/// Streams the current config, then every change. Returns `Some` if this node is not the leader,
+/// and `None` if the watcher disconnected or must restart.
 async fn stream_config(
     config_broadcaster: &ConfigBroadcaster,
     role: Role,

@@ -1,5 +1,5 @@
-//! The Lease stream: requests to the state thread, events back; bodies that are no longer in RAM are read here, so
-//! that neither the state thread nor another node's stream waits for the disk.
+//! The Lease stream: forwards requests to the state thread and sends events back. Uncached bodies
+//! are read here, so that neither the state thread nor another node's stream waits for the disk.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,15 +19,16 @@ use super::bodies::{ReadPieces, next_reads};
 use super::{FRAMES_AHEAD, ResponseStream, Services};
 use crate::event::{LeaseCall, StateEvent};
 
-/// Requests of one stream that wait for the state thread. A delivery node sends one or two a shard in five seconds and
-/// one a change of a destination, so it never meets this; each is at most a gRPC message of 4 MiB.
+/// Maximum requests per stream waiting for the state thread, each at most 4 MiB. A delivery node
+/// never reaches this: it sends one or two per shard every five seconds, plus one per destination
+/// change.
 const LEASE_REQUESTS_MAX: usize = 1_024;
 
-/// Octets of events in one frame, but for a single one that has more: a quarter of what gRPC takes. A stream that is given more
-/// ends, and the node that opens it again would get the same frame.
+/// Maximum event bytes per frame, unless a single event is larger. This is a quarter of the gRPC
+/// limit. An oversized frame would end the stream, and would be resent after reconnecting.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// Events in one frame.
+/// Maximum events per frame.
 const EVENTS_PER_FRAME: usize = 128;
 
 impl Services {
@@ -75,8 +76,8 @@ impl Services {
         self.send_lease_call(stream, LeaseCall::Disconnected);
     }
 
-    /// Passes requests on, as fast as the state thread takes them: beyond [`LEASE_REQUESTS_MAX`] the stream is not
-    /// read, and HTTP/2's window tells its client.
+    /// Forwards requests to the state thread. Beyond [`LEASE_REQUESTS_MAX`] the stream is not read,
+    /// so HTTP/2 flow control slows the client.
     async fn forward_lease_requests(
         &self,
         stream: StreamId,
@@ -136,8 +137,10 @@ impl Services {
         }
     }
 
-    /// The event with its body. A handout whose body cannot be read, or is not what the edge sent, does not go out: the
-    /// leader hears of it, and looks again or takes the item back. `read`: the bodies of this event and the next ones.
+    /// Attaches the body to an event. `read` holds the bodies of this and subsequent events.
+    ///
+    /// A handout whose body is unreadable or fails its digest check is not sent. The leader is
+    /// notified, and retries or revokes the lease.
     async fn with_body(
         &self,
         outgoing: Outgoing,
@@ -179,7 +182,7 @@ impl Services {
     }
 }
 
-/// The body that was read, when it is the one that the edge sent.
+/// Verifies a body's size and digest against the handout.
 fn verify_body(handout: &v1::Handout, body: bytes::Bytes) -> Result<bytes::Bytes, String> {
     let Some(message) = &handout.message else {
         return Err("the handout has no message".to_owned());
@@ -195,7 +198,7 @@ fn verify_body(handout: &v1::Handout, body: bytes::Bytes) -> Result<bytes::Bytes
     Ok(body)
 }
 
-/// The next frame of a stream.
+/// Accumulates events for a stream's next frame.
 #[derive(Default)]
 struct FrameBuilder {
     events: v1::LeaseEvents,
@@ -203,9 +206,9 @@ struct FrameBuilder {
 }
 
 impl FrameBuilder {
-    /// Takes an event. What was there comes back when both together would be too much.
+    /// Adds an event. If it does not fit, returns the full frame and starts a new one.
     fn push(&mut self, event: v1::LeaseEvent) -> Option<v1::LeaseEvents> {
-        // All of it: a hundred long addresses are more than the body of most mail.
+        // Count the whole event: a hundred long addresses exceed most message bodies.
         let bytes = event.encoded_len();
         let is_full = self.bytes > 0 && self.bytes + bytes > FRAME_BYTES_MAX;
         let full = is_full.then(|| std::mem::take(self).events);
@@ -215,7 +218,7 @@ impl FrameBuilder {
     }
 }
 
-/// The name of a request in the metric.
+/// Returns the metric label for a request.
 fn kind(what: &lease_request::What) -> &'static str {
     match what {
         lease_request::What::Hello(_) => "hello",
@@ -235,7 +238,8 @@ fn kind(what: &lease_request::What) -> &'static str {
 mod tests {
     use super::*;
 
-    /// A frame counted bodies alone: with many long addresses it was more than gRPC takes, and the stream ended at every try.
+    /// Counting only bodies would let a frame with many long addresses exceed the gRPC limit,
+    /// ending the stream on every retry.
     #[test]
     fn frame_size_includes_recipient_addresses() {
         let recipient = v1::HandoutRecipient {

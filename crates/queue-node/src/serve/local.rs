@@ -8,15 +8,16 @@ use tonic::Status;
 
 use super::Services;
 
-/// See the module.
+/// Serves the Append, Lease and Settle streams to in-process clients.
 pub struct LocalServices {
     pub(crate) services: Services,
-    /// Ends all streams, as it breaks connections: their tasks keep the store open.
+    /// Cancelling this ends all streams, like closing connections. Their tasks would otherwise keep
+    /// the store open.
     pub(crate) shutdown: CancellationToken,
 }
 
 impl LocalServices {
-    /// Serves a stream until its client drops the answers, or until the cut.
+    /// Serves a stream until the client drops the responses or `shutdown` is cancelled.
     fn open<Q: 'static, A: 'static>(
         &self,
         (caller, right): (Role, Permission),

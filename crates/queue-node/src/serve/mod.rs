@@ -1,8 +1,8 @@
 //! The gRPC services of a queue node.
 //!
-//! A long-lived stream has one task, which takes frames apart and decides nothing.
-//! What a node holds at its door is bounded in octets ([`APPEND_BYTES_MAX`]): beyond it a stream is not read, and
-//! HTTP/2's window tells the client.
+//! Each long-lived stream has one task, which only parses frames. Pending append data is bounded by
+//! [`APPEND_BYTES_MAX`]. Beyond that, streams are not read and HTTP/2 flow control slows the
+//! client.
 
 mod admin;
 mod append;
@@ -35,19 +35,19 @@ use crate::runtime::{BodyRepairer, Handshake, Health};
 use replica::collect::BodyReader;
 use wal::LogReader;
 
-/// Octets of appends that a node has taken and not answered.
+/// Maximum bytes of in-flight append requests per node.
 pub const APPEND_BYTES_MAX: usize = 64 << 20;
 
-/// Settles that a node has taken and not answered; each is at most 100 results of a kilobyte.
+/// Maximum in-flight settle requests per node. Each has at most 100 results of a kilobyte.
 pub const SETTLES_MAX: usize = 16_384;
 
-/// Answers gathered into one frame.
+/// Maximum responses per frame.
 const ANSWERS_PER_FRAME: usize = 256;
 
-/// Frames of answers ahead of the HTTP/2 window.
+/// Response frames buffered ahead of the HTTP/2 window.
 const FRAMES_AHEAD: usize = 16;
 
-/// What the services of a node share.
+/// State shared by a node's gRPC services.
 #[derive(Clone)]
 pub struct Services {
     pub(crate) mailboxes: Mailboxes,
@@ -67,7 +67,7 @@ pub struct Services {
 }
 
 impl Services {
-    /// For a node whose threads run.
+    /// Creates the services for a node whose threads are running.
     ///
     /// # Errors
     /// The allocator's thread cannot be started.
@@ -108,36 +108,37 @@ impl Services {
     }
 }
 
-/// The services that other replicas use. They answer before the node is a member: a first start needs it.
+/// The services used by other replicas. They are available before the node is a member, which
+/// bootstrap requires.
 #[derive(Clone)]
 pub struct PeerServices {
     pub(crate) handshake: Handshake,
     pub(crate) running: Arc<std::sync::OnceLock<PeerRunning>>,
 }
 
-/// What the peer services need once the threads run.
+/// The parts of the peer services that exist only once the node's threads are running.
 pub struct PeerRunning {
-    /// The mailboxes.
+    /// Mailboxes of the node's threads.
     pub mailboxes: Mailboxes,
-    /// Who is heard of.
+    /// Known nodes and group leaders.
     pub directory: Directory,
     /// Why the node stopped, if it did.
     pub health: Health,
-    /// What it does with what the control group's leader says.
+    /// Handles placement requests from the control group's leader.
     pub steer_handler: crate::runtime::SteerHandler,
-    /// Entries back.
+    /// Reads log entries for other replicas.
     pub reader: LogReader,
-    /// Entries that are read for other replicas at once.
+    /// Limits concurrent entry reads for other replicas.
     pub fetches: Arc<Semaphore>,
-    /// Snapshots that come in.
+    /// Receives incoming snapshots.
     pub snapshots: crate::runtime::Snapshots,
 }
 
-/// A gRPC answer stream that is fed by a channel.
+/// A gRPC response stream fed by a channel.
 pub(crate) type ResponseStream<T> =
     tokio_stream::wrappers::ReceiverStream<Result<T, tonic::Status>>;
 
-/// A gRPC answer stream whose frames take the answers that wait when HTTP/2 asks for the next one.
+/// A gRPC response stream that batches all pending responses into each frame.
 pub struct BatchedStream<T, F> {
     answers: mpsc::UnboundedReceiver<T>,
     frame: fn(Vec<T>) -> F,

@@ -1,4 +1,4 @@
-//! The Pacing service: shares for delivery nodes, and people's pauses and questions.
+//! The Pacing service: rate-limit shares for delivery nodes, and operator pauses and diagnostics.
 
 use std::sync::atomic::Ordering;
 
@@ -18,7 +18,7 @@ use super::{ResponseStream, Services};
 use crate::allocation::{Event, pauses};
 use crate::event::{PutCall, StateEvent};
 
-/// Answers ahead of the HTTP/2 window. A node that is further behind loses its stream.
+/// Responses buffered ahead of the HTTP/2 window. A node that falls further behind is disconnected.
 const RESPONSE_BUFFER: usize = 256;
 
 #[tonic::async_trait]
@@ -102,7 +102,8 @@ impl Pacing for Services {
     }
 }
 
-/// The classes of applied accounts and domains. Delivery nodes do not get accounts from the queue.
+/// Returns the traffic classes of all accounts and domains. Delivery nodes do not get accounts from
+/// the queue.
 fn outbound_classes(all: &Configuration) -> Vec<String> {
     let classes = all.documents().iter().filter_map(|(key, held)| {
         let body = &*held.document.body;
@@ -118,7 +119,7 @@ fn outbound_classes(all: &Configuration) -> Vec<String> {
 impl Services {
     async fn store_pause(&self, request: &v1::PauseRequest) -> Result<v1::PauseResponse, Status> {
         let mut response = v1::PauseResponse::default();
-        // One after the other: each write names the one before.
+        // Serialize writes, because each must reference the previous revision.
         let _turn = self.config_write_lock.lock().await;
         if self.config_broadcaster.watch().borrow().is_none() {
             response.not_leader = Some(self.leader());

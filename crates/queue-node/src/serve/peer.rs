@@ -1,4 +1,4 @@
-//! The Peer service: what other replicas send.
+//! The Peer service, which handles requests from other replicas.
 
 use std::time::{Duration, Instant};
 
@@ -13,12 +13,13 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{PeerRunning, PeerServices, ResponseStream};
 use crate::event::{RaftEvent, StateEvent};
 
-/// Of refused frames one in so long is written to the log: a replica that is refused tries ten times a second.
+/// Minimum interval between log lines about rejected frames. A rejected replica retries ten times a
+/// second.
 const REJECT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 static REJECT_LOG_LIMITER: LogLimiter = LogLimiter::new(REJECT_LOG_INTERVAL);
 
-/// How long the first chunk of a snapshot may take.
+/// Timeout for the first chunk of a snapshot.
 const FIRST_CHUNK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 #[tonic::async_trait]
@@ -122,7 +123,8 @@ impl Peer for PeerServices {
         let request = request.into_inner();
         let report = match self.running.get() {
             Some(running) => running.steer_handler.handle(&identity.name, &request).await,
-            // A node that waits to be added: this is how it hears that it was.
+            // The node is waiting to be added to the cluster, and learns of it through this
+            // request.
             None => {
                 let mut report = self.handshake.report();
                 if let Err(refusal) = self.handshake.apply_steer_request(&identity.name, &request) {
@@ -143,7 +145,8 @@ impl Peer for PeerServices {
         let Some(running) = self.running.get() else {
             return Err(Status::unavailable("this node is still starting"));
         };
-        // The same questions as for a frame: of this cluster, for this node, from a store that is known.
+        // Apply the same checks as for a frame: cluster ID, target node and the sender's store
+        // incarnation.
         let frame = v1::PeerFrame {
             cluster_id: request.cluster_id,
             from_node: request.from_node,
@@ -167,7 +170,8 @@ impl Peer for PeerServices {
 }
 
 impl PeerServices {
-    /// The octets of a committed entry: from the log while it holds the entry, else from wherever its data is kept.
+    /// Reads a committed entry from the log or, if the log no longer has it, from the location of
+    /// its retained body.
     async fn read_committed_entry(
         running: &PeerRunning,
         group: u32,

@@ -1,6 +1,8 @@
-//! A watch on record keys: all keys page by page, interleaved with the changes that happen meanwhile, then changes alone.
+//! Watches record keys. Lists all keys in pages, interleaved with concurrent changes, then streams
+//! only changes.
 //!
-//! A change is sent only for keys that earlier pages covered; a later page shows the others. So a watcher hears of each key once.
+//! A change is sent only for keys covered by earlier pages, since later pages reflect the rest. So
+//! a watcher sees each key once.
 
 use bytes::Bytes;
 use proto::v1;
@@ -18,7 +20,7 @@ const FRAMES_AHEAD: usize = 2;
 struct Watch {
     shard: u32,
     prefix: Bytes,
-    /// Pages have covered the keys up to this one; `None`: all keys.
+    /// The last key covered by the pages sent so far. `None` once the listing is complete.
     listed: Option<Bytes>,
     to: mpsc::Sender<Result<v1::WatchRecordsResponse, Status>>,
 }
@@ -41,7 +43,8 @@ impl Services {
     }
 }
 
-/// In these methods `None` ends the watch: the watcher left or fell behind, or this node does not lead.
+/// In these methods `None` ends the watch: the watcher left or fell behind, or this node does not
+/// lead.
 impl Watch {
     async fn run(mut self, services: Services) -> Option<()> {
         let feed = services
@@ -59,7 +62,7 @@ impl Watch {
         while let Some(after) = self.listed.clone() {
             self.send_page(&services, after, &mut feed).await?;
         }
-        // The services keep the node's files open.
+        // Drop the services because they keep the node's files open.
         drop(services);
         loop {
             let (_, changes) = tokio::select! {
@@ -89,7 +92,7 @@ impl Watch {
                 return None;
             }
         };
-        // The changes up to the page's entry were published before the page was prepared.
+        // Changes up to the page's log index were published before the page was prepared.
         let later = loop {
             match feed.try_recv() {
                 Ok((index, changes)) if index <= page_index => self.send_changes(&changes).await?,

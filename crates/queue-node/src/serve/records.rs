@@ -1,4 +1,5 @@
-//! The Records service: checks rights and limits, then asks the shard's leader.
+//! The Records service: checks authorization and limits, then forwards requests to the shard's
+//! leader.
 
 use bytes::Bytes;
 use proto::client::{RECORD_GETS_MAX, RECORD_KEY_MAX};
@@ -13,7 +14,8 @@ use tonic::{Request, Response, Status};
 use super::{ResponseStream, Services};
 use crate::event::{RecordClock, RecordsCall, StateEvent};
 
-/// Gets and pages that a process works on at once. Further ones wait here instead of in front of mail.
+/// Maximum concurrent record reads per process. Excess reads wait here, so that they do not delay
+/// mail.
 const READS_MAX: usize = 8;
 
 static READS: Semaphore = Semaphore::const_new(READS_MAX);
@@ -45,7 +47,7 @@ impl Records for Services {
             not_leader: self.records_leader(shard),
             ..Default::default()
         });
-        // Clients hear of a new version a moment before the shards have raised theirs.
+        // Clients learn of a new version shortly before the shards have upgraded.
         if answer.outcome() == v1::WriteRecordsOutcome::OldFormat
             && self.directory.allowed_version() >= queue::version::RECORDS
         {
@@ -119,7 +121,7 @@ impl Records for Services {
 }
 
 impl Services {
-    /// The checks of every call. Returns the prefix that a tenant is confined to.
+    /// Runs the checks common to all calls. Returns the key prefix that a tenant is confined to.
     fn authorize_records_call<T>(
         &self,
         request: &Request<T>,
@@ -137,7 +139,8 @@ impl Services {
         Ok(tenant_scope(request).map(|tenant| format!("suppression/{tenant}/")))
     }
 
-    /// `None`: this node does not lead the shard, or is stopping.
+    /// Sends a call to the state thread. Returns `None` if this node does not lead the shard or is
+    /// stopping.
     pub(super) async fn send_records_call<T>(
         &self,
         shard: u32,
@@ -156,7 +159,8 @@ impl Services {
         Some(v1::NotLeader { leader_address })
     }
 
-    /// A page with the applied index and cluster time that it belongs to; `None` as in [`Services::send_records_call`].
+    /// Reads a page of records, with its applied index and cluster time. Returns `None` like
+    /// [`Services::send_records_call`].
     pub(super) async fn record_page(
         &self,
         request: v1::ListRecordsRequest,

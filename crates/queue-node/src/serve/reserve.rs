@@ -1,5 +1,5 @@
-//! Recipients for smart hosts that take a limited number in a day. The control group keeps the count as a document for each account, so
-//! that all delivery nodes share it, and no restart begins a day anew.
+//! Reserves recipients against a smart host's daily quota. The control group stores one counter
+//! document per account, so the count is shared by all delivery nodes and survives restarts.
 
 use std::ops::Bound;
 
@@ -17,13 +17,13 @@ use super::admin::await_response;
 use crate::event::{PutCall, StateEvent};
 use crate::reserved::{self, Reservation};
 
-/// As whom the documents are written.
+/// The writer name for the counter documents.
 const WRITER: &str = "postroad-reserved-recipients";
-/// Octets of an account's name.
+/// Maximum length of an account name.
 const ACCOUNT_BYTES_MAX: usize = 64;
-/// Another leader may have written meanwhile, or this one under another leader's eyes.
+/// Attempts per reservation. A write can conflict with one made around a leader change.
 const MAX_ATTEMPTS: usize = 3;
-/// Accounts of which nothing counts any more go with a write, so many at once.
+/// Maximum expired account documents deleted with each write.
 const MAX_DELETES_PER_WRITE: usize = 20;
 
 impl Services {
@@ -36,7 +36,7 @@ impl Services {
             let text = "an account's name has 1 to 64 letters and digits";
             return Err(Status::invalid_argument(text));
         }
-        // One after the other: each write names the one before.
+        // Serialize writes, because each must reference the previous revision.
         let _turn = self.config_write_lock.lock().await;
         let mut last_error = String::new();
         for _ in 0..MAX_ATTEMPTS {
@@ -83,10 +83,10 @@ fn not_leader_response(leader: v1::NotLeader) -> v1::ReserveRecipientsResponse {
     }
 }
 
-/// What is granted, and how that is written down.
+/// Returns the number of recipients granted and the config write that records it.
 ///
 /// # Errors
-/// Nothing is, before this time.
+/// The quota is exhausted until the returned time.
 fn plan_reservation(
     all: &Configuration,
     request: &v1::ReserveRecipientsRequest,

@@ -1,4 +1,4 @@
-//! What a tenant may read of the configuration.
+//! The tenant-visible view of the config.
 
 use std::ops::Bound;
 
@@ -12,7 +12,7 @@ use resource::{DocumentKey, DocumentKind};
 /// A page ends once it has this many bytes, far below the size limit of a response.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// The tenant's resources whose keys come after `after`.
+/// Returns a page of the tenant's resources whose keys come after `after`.
 pub(super) fn page(all: &Configuration, tenant: &str, after: &str) -> v1::TenantResourcesResponse {
     let mut page = v1::TenantResourcesResponse::default();
     let mut bytes = 0;
@@ -32,7 +32,8 @@ pub(super) fn page(all: &Configuration, tenant: &str, after: &str) -> v1::Tenant
     page
 }
 
-/// `None`: the tenant must not learn of the document.
+/// Returns a document's body with secrets removed, or `None` if the document is hidden from the
+/// tenant.
 fn visible_body(document: &Document, tenant: &str) -> Option<Bytes> {
     if document.key.split('/').nth(1) != Some(tenant) {
         return None;

@@ -1,4 +1,4 @@
-//! Changes in the order in which they came, for those who follow.
+//! The ordered log of config changes, for watchers.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -6,37 +6,38 @@ use std::sync::Arc;
 
 use super::{Configuration, StoredDocument, TOMBSTONES_MAX};
 
-/// How far somebody has followed: a revision, and the last key of it. What stands behind is still to be told.
+/// A watcher's position: a revision and the last key sent within it. Later changes have not been
+/// sent yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Cursor {
     revision: u64,
-    /// `None`: all of the revision.
+    /// `None` if the whole revision has been sent.
     key: Option<Arc<str>>,
-    /// Where he began: what went up to here does not concern him.
+    /// The revision at which the watch started. Deletions up to it are irrelevant to the watcher.
     start_revision: u64,
 }
 
 /// One change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Change<'a> {
-    /// A document came, or changed.
+    /// A document was added or changed.
     Upsert(&'a StoredDocument),
-    /// It went.
+    /// The document with this key was deleted.
     Delete(&'a Arc<str>),
 }
 
-/// Of each key the last change: what came by the revision of the document, what went while it is remembered.
+/// The latest change of each key, ordered by revision. Deletions are retained only for a while.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Changes {
-    /// `true`: it went.
+    /// The value is `true` for a deletion.
     by_revision: BTreeMap<(u64, Arc<str>), bool>,
     pub(super) tombstones: BTreeMap<Arc<str>, u64>,
-    /// What went up to here may be forgotten.
+    /// Deletions up to this revision may have been discarded.
     floor: u64,
 }
 
 impl Changes {
-    /// A document has this revision now.
+    /// Records that a document was added or changed at `revision`.
     pub fn record_upsert(&mut self, key: &Arc<str>, revision: u64) {
         if let Some(gone) = self.tombstones.remove(key) {
             self.by_revision.remove(&(gone, key.clone()));
@@ -44,12 +45,12 @@ impl Changes {
         self.by_revision.insert((revision, key.clone()), false);
     }
 
-    /// A document has this revision no more.
+    /// Removes the record of a document's superseded revision.
     pub fn remove_revision(&mut self, key: &Arc<str>, revision: u64) {
         self.by_revision.remove(&(revision, key.clone()));
     }
 
-    /// A document of revision `before` went with `index`.
+    /// Records that a document with revision `before` was deleted at `index`.
     pub fn record_delete(&mut self, key: &Arc<str>, before: u64, index: u64) {
         self.remove_revision(key, before);
         self.by_revision.insert((index, key.clone()), true);
@@ -59,7 +60,8 @@ impl Changes {
         }
     }
 
-    /// All at once: to find the oldest each time would cost more than it saves.
+    /// Discards the older half of the deletions. Finding the oldest on every deletion would cost
+    /// more.
     fn forget_half(&mut self) {
         let mut when: Vec<u64> = self.tombstones.values().copied().collect();
         when.sort_unstable();
@@ -79,7 +81,8 @@ impl Changes {
 }
 
 impl Configuration {
-    /// Where somebody begins who has all of revision `from`; the flag: he has to get all, and forget what he has.
+    /// Returns the starting cursor for a watcher that has revision `from`, and whether it must
+    /// discard its state and receive a full snapshot.
     pub fn start_watch(&self, from: u64) -> (Cursor, bool) {
         let continues = from >= self.changes.floor && from <= self.revision && from > 0;
         let (revision, start_revision) = match continues {
@@ -97,7 +100,7 @@ impl Configuration {
         )
     }
 
-    /// Something that went behind the cursor may be forgotten: he has to begin again.
+    /// Whether deletions after the cursor may have been discarded, so the watcher must restart.
     pub fn is_cursor_expired(&self, cursor: &Cursor) -> bool {
         let floor = self.changes.floor;
         let is_past_floor =
@@ -105,11 +108,12 @@ impl Configuration {
         floor > cursor.start_revision && !is_past_floor
     }
 
-    /// What is to be told behind a cursor, in order, each with the cursor behind it.
+    /// Returns the changes after a cursor in order, each with the cursor that follows it.
     pub fn changes(&self, after: &Cursor) -> impl Iterator<Item = (Cursor, Change<'_>)> {
         let start = match &after.key {
             Some(key) => Bound::Excluded((after.revision, key.clone())),
-            // No key is empty, so all of the next revision is behind this, and nothing of the one before.
+            // No key is empty, so this bound includes all of the next revision and none of the
+            // current one.
             None => Bound::Included((after.revision.saturating_add(1), Arc::from(""))),
         };
         let range = self.changes.by_revision.range((start, Bound::Unbounded));

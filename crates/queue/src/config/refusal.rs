@@ -1,4 +1,4 @@
-//! What a Put must be by itself, and why one is refused, in words for a person.
+//! Validation of a config Put, and the reasons for rejecting one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,20 +8,20 @@ use super::{
     TOTAL_BYTES_MAX, WRITER_BYTES_MAX, WRITERS_MAX,
 };
 
-/// Why a Put is refused.
+/// Why a config Put is rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PutRefusal {
-    /// Somebody else wrote as this writer.
+    /// Another client wrote as this writer.
     #[error(
         "the last change by {writer} is revision {revision}, not {expected}: somebody else wrote as {writer} meanwhile; look at \
          `postroad config status` and write again"
     )]
     Conflict {
-        /// Which.
+        /// The writer's name.
         writer: Arc<str>,
-        /// What the Put says.
+        /// The revision that the Put expected.
         expected: u64,
-        /// What is.
+        /// The writer's actual revision.
         revision: u64,
     },
     /// A key belongs to another writer.
@@ -29,9 +29,9 @@ pub enum PutRefusal {
         "{key} belongs to {owner}: only {owner} changes or removes it; give yours another name, or let {owner} remove it first"
     )]
     Owned {
-        /// Which.
+        /// The key.
         key: Arc<str>,
-        /// Whose.
+        /// The writer that owns the key.
         owner: Arc<str>,
     },
     /// The Put is too large for one entry.
@@ -39,20 +39,20 @@ pub enum PutRefusal {
         "a Put of {documents} changes and {octets} octets is too large; at most {PUT_DOCUMENTS_MAX} and {PUT_OCTETS_MAX}: split it"
     )]
     TooLarge {
-        /// Upserts and deletes.
+        /// Number of upserts and deletes.
         documents: usize,
-        /// Of keys and bodies.
+        /// Bytes of keys and bodies.
         octets: usize,
     },
-    /// The whole would be too large.
+    /// The whole config would be too large.
     #[error(
         "the configuration would have {documents} documents and {octets} octets; at most {DOCUMENTS_MAX} and {TOTAL_BYTES_MAX}: remove \
          some, or use a second cluster"
     )]
     Full {
-        /// That there would be.
+        /// The resulting number of documents.
         documents: usize,
-        /// That there would be.
+        /// The resulting size in bytes.
         octets: usize,
     },
     /// There are too many writers.
@@ -60,24 +60,25 @@ pub enum PutRefusal {
         "{writer} would be one writer more than the {WRITERS_MAX} that there can be; write under a name that exists"
     )]
     TooManyWriters {
-        /// Which.
+        /// The new writer's name.
         writer: Arc<str>,
     },
-    /// It breaks the protocol.
+    /// The Put violates the protocol.
     #[error("{0}")]
     Invalid(String),
 }
 
-/// A name without anything that could end a row's key, or hide in a terminal.
+/// Whether `text` is 1 to `max` visible ASCII characters, so it cannot terminate a row key or hide
+/// in a terminal.
 fn is_valid_name(text: &str, max: usize) -> bool {
     !text.is_empty() && text.len() <= max && text.bytes().all(|b| b.is_ascii_graphic())
 }
 
 impl Put {
-    /// What can be said of it without knowing anything else.
+    /// Validates the Put on its own, without the stored config.
     ///
     /// # Errors
-    /// [`PutRefusal::Invalid`] and [`PutRefusal::TooLarge`].
+    /// Returns [`PutRefusal::Invalid`] or [`PutRefusal::TooLarge`].
     pub fn check(&self) -> Result<(), PutRefusal> {
         let invalid = |text: String| Err(PutRefusal::Invalid(text));
         if !is_valid_name(&self.writer, WRITER_BYTES_MAX) {

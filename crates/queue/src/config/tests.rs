@@ -1,4 +1,4 @@
-//! Whose a key is, what a Put does, and that whoever follows has what is there.
+//! Tests key ownership, Put semantics and watcher convergence.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ fn document(key: &str, body: &str) -> Document {
     }
 }
 
-/// The digest is made of the content, as the leader makes it.
+/// Builds a Put with a content-derived digest, as the leader does.
 fn put(writer: &str, expected: u64, upserts: &[(&str, &str)]) -> Put {
     let mut put = Put {
         writer: writer.into(),
@@ -148,7 +148,7 @@ fn total_size_is_bounded_and_replacing_frees_space() {
     assert_eq!((all.documents().len(), all.size_bytes()), (1, 9));
 }
 
-/// Somebody who follows, in pages of one change.
+/// A watcher that reads one change at a time.
 struct Follower {
     has: BTreeMap<String, Bytes>,
     cursor: Cursor,
@@ -266,7 +266,7 @@ proptest! {
                 Act::Step(index_of_follower) => followers[index_of_follower].step(&all),
                 Act::Away(index_of_follower) => {
                     let (revision, has) = (followers[index_of_follower].revision, followers[index_of_follower].has.clone());
-                    // He knows only what he had whole.
+                    // A watcher can resume only from a fully received revision.
                     let whole = all.changes(&followers[index_of_follower].cursor).next().is_none();
                     followers[index_of_follower] = Follower::begin(&all, if whole { revision } else { 0 }, has);
                 }

@@ -10,96 +10,98 @@ use crate::version;
 /// An entry of the control group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ControlCommand {
-    /// The first of all; a later one changes nothing.
+    /// Creates the cluster. Only the first such entry has an effect.
     CreateCluster {
-        /// What it is made with.
+        /// The cluster's parameters.
         cluster: Cluster,
         /// The nodes of `--initial-cluster`: each announces itself once, in any order.
         initial_nodes: Vec<u64>,
     },
-    /// A node tells where it is, at each of its starts.
+    /// A node reports its addresses, on every start.
     AnnounceNode {
-        /// Its id: names a disk, never used again for another.
+        /// The node ID. It identifies a disk and is never reused.
         node: u64,
-        /// What it says.
+        /// The details that the node reports.
         row: NodeRow,
     },
-    /// A node may join: it is waited for at this address. Of a node that is known, address and zone change.
+    /// Allows a node to join at this address. For a known node, updates its address and zone.
     AddNode {
-        /// Its id.
+        /// The node ID.
         node: u64,
         /// Host and port for the other nodes.
         peer_address: Arc<str>,
-        /// Host and port for clients; may be empty until it says so itself.
+        /// Host and port for clients. May be empty until the node announces itself.
         client_address: Arc<str>,
-        /// May be empty.
+        /// The node's zone. May be empty.
         zone: Arc<str>,
     },
-    /// A node gets no replicas any more and loses those it has.
+    /// Starts removing a node. It gets no new replicas and its existing ones move away.
     RemoveNode {
-        /// Its id.
+        /// The node ID.
         node: u64,
     },
-    /// A node that was removed has no replicas left: it is gone, and its id never comes back.
+    /// Finishes removing a node that has no replicas left. Its ID is never reused.
     ForgetNode {
-        /// Its id.
+        /// The node ID.
         node: u64,
     },
-    /// Where a group shall be. Nothing happens when it was placed anew since the decision.
+    /// Sets a group's placement. Ignored if the placement changed since the decision was made.
     Place {
-        /// Which group.
+        /// The group number.
         group: u32,
-        /// [`super::Placement::version`] that the decision saw.
+        /// The [`super::Placement::version`] on which the decision was based.
         version: u64,
         /// Nodes with a replica that votes.
         voters: BTreeSet<u64>,
-        /// Who should lead.
+        /// The preferred leader.
         leader: u64,
-        /// The group's members were exactly those of the placement before. If not, whoever was to leave may still be one.
+        /// Whether the group's members exactly matched the previous placement. If not, departing
+        /// peers may still be members.
         settled: bool,
     },
-    /// A node should not lead for a while.
+    /// Keeps a node from leading for a while.
     PauseLeadership {
-        /// Its id.
+        /// The node ID.
         node: u64,
-        /// For how long.
+        /// When the pause ends.
         rest: LeadershipPause,
     },
-    /// It may lead again.
+    /// Allows a node to lead again.
     ResumeLeadership {
-        /// Its id.
+        /// The node ID.
         node: u64,
     },
-    /// Every group has so many copies from now on; they come and go one by one.
+    /// Sets the number of replicas per group. Replicas are added or removed one at a time.
     SetReplicationFactor {
         /// 1, 3 or 5.
         factor: u32,
     },
     /// From the next entry on the state machine behaves as this version.
     SetVersion {
-        /// Which.
+        /// The new version.
         version: u32,
     },
     /// Every replica digests the same state at this entry.
     VerifyDigest {
-        /// The key of the last document that the digest before had; empty: begin.
+        /// Key of the last document in the previous digest. Empty to start from the beginning.
         from: Arc<[u8]>,
         /// How many documents.
         rows: u32,
     },
-    /// A writer's change to what is declared.
+    /// Applies a writer's config change.
     PutConfig(Arc<Put>),
-    /// A remark for the record.
+    /// An audit note that changes no state.
     Note {
-        /// Who.
+        /// The note's author.
         actor: Arc<str>,
-        /// What.
+        /// The note's text.
         text: Arc<str>,
     },
 }
 
 impl ControlCommand {
-    /// The version of the state machine that brought this command: a program that does not know it cannot read the entry.
+    /// Returns the state machine version that introduced this command. Older programs cannot read
+    /// the entry.
     pub fn min_version(&self) -> u32 {
         match self {
             ControlCommand::SetVersion { version } => (*version).max(version::DOCUMENTS),

@@ -1,4 +1,4 @@
-//! What an entry of the control group did, and why something is refused, in words for a person.
+//! The effects of control group entries, and the reasons for rejecting one.
 
 use super::{Cluster, NODES_MAX};
 
@@ -7,62 +7,62 @@ use super::{Cluster, NODES_MAX};
 pub enum ControlEffect {
     /// The cluster exists now.
     Created(Cluster),
-    /// It existed before; as it is.
+    /// The cluster already existed, with these parameters.
     AlreadyCreated(Cluster),
-    /// A node is known, with what it said.
+    /// A node's announcement was recorded.
     Announced {
-        /// Which.
+        /// The node ID.
         node: u64,
     },
-    /// A node is waited for, or its address changed.
+    /// A node is expected to join, or its address changed.
     Added {
-        /// Which.
+        /// The node ID.
         node: u64,
     },
-    /// A node is on its way out.
+    /// A node is being removed.
     Leaving {
-        /// Which.
+        /// The node ID.
         node: u64,
     },
-    /// A node is gone, or was so before.
+    /// A node has been removed, now or earlier.
     Gone {
-        /// Which.
+        /// The node ID.
         node: u64,
     },
-    /// A group was placed anew.
+    /// A group's placement changed.
     Placed {
-        /// Which.
+        /// The group number.
         group: u32,
     },
-    /// A node rests, or no longer.
+    /// A node's leadership pause started or ended.
     LeadershipPauseChanged {
-        /// Which.
+        /// The node ID.
         node: u64,
     },
-    /// Every group is to have so many copies.
+    /// The replication factor was set.
     Copies {
-        /// So many.
+        /// The new replication factor.
         factor: u32,
     },
-    /// A node is not taken, or not let go; or the number of copies is not possible (node 0).
+    /// A membership change or replication factor was rejected.
     Refused {
-        /// Which.
+        /// The node ID, or 0 for a replication factor change.
         node: u64,
-        /// Why.
+        /// The reason for the rejection.
         why: Refusal,
     },
 }
 
-/// Why a node is not taken, or not let go.
+/// Why a membership or replication factor change is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Refusal {
-    /// The disk behind this id is another one.
+    /// The node ID is registered with a different disk.
     #[error(
         "node {node} was known with another disk: its log was lost or replaced. A node id names a disk and is never used \
          again; start it with an empty data directory, --initial-cluster-state existing and a new --node-id above {highest}"
     )]
     DiskMismatch {
-        /// Which.
+        /// The node ID.
         node: u64,
         /// Highest id that was ever used.
         highest: u64,
@@ -72,7 +72,7 @@ pub enum Refusal {
         "node id {node} is not known and not above {highest}, the highest ever used; start it with a new --node-id"
     )]
     Reused {
-        /// Which.
+        /// The node ID.
         node: u64,
         /// Highest id that was ever used.
         highest: u64,
@@ -80,82 +80,83 @@ pub enum Refusal {
     /// Ids are 1 to 2^32 - 1.
     #[error("node id {node} is out of range: give 1 to 4294967295")]
     OutOfRange {
-        /// Which.
+        /// The node ID.
         node: u64,
     },
-    /// More than [`NODES_MAX`].
+    /// The cluster would exceed [`NODES_MAX`] nodes.
     #[error(
         "node {node} is one more than the {NODES_MAX} that a cluster can have; remove nodes that are gone"
     )]
     TooMany {
-        /// Which.
+        /// The node ID.
         node: u64,
     },
-    /// It announced itself, and nobody added it.
+    /// The node announced itself without having been added.
     #[error(
         "node {node} was not added to this cluster; add it (postroad members add {node}), then start it with \
          --initial-cluster-state existing"
     )]
     NotAdded {
-        /// Which.
+        /// The node ID.
         node: u64,
     },
-    /// It is on its way out.
+    /// The node is being removed.
     #[error(
         "node {node} is being removed and its id is never used again; add the new node under an id above {highest}"
     )]
     Leaving {
-        /// Which.
+        /// The node ID.
         node: u64,
         /// Highest id that was ever used.
         highest: u64,
     },
-    /// There would be fewer nodes than copies.
+    /// Removing the node would leave fewer nodes than replicas.
     #[error(
         "removing node {node} leaves {left} node(s) for the {factor} copies of {}: add another node first \
          (postroad members add)", GroupName(*group)
     )]
     TooFewNodes {
-        /// Which.
+        /// The node ID.
         node: u64,
         /// The first group that has a replica there.
         group: u32,
         /// Nodes that would be left.
         left: usize,
-        /// Copies.
+        /// The replication factor.
         factor: u32,
     },
-    /// A majority of an even number is no smaller than that of the next odd one.
+    /// The replication factor is not 1, 3 or 5. An even count needs as large a majority as the next
+    /// odd one.
     #[error("a group has 1, 3 or 5 copies, and not {factor}")]
     BadFactor {
-        /// What was asked for.
+        /// The requested factor.
         factor: u32,
     },
-    /// There are fewer nodes than copies.
+    /// There are too few nodes for the requested replication factor.
     #[error(
         "{factor} copies of every group need {factor} nodes, and {nodes} can have one: add nodes first (postroad members add)"
     )]
     TooFewNodesForFactor {
-        /// What was asked for.
+        /// The requested factor.
         factor: u32,
-        /// Nodes that can be given a copy.
+        /// Number of nodes that can host a replica.
         nodes: usize,
     },
-    /// Nobody knows it.
+    /// The node is unknown.
     #[error("node {node} is not known and never was; see `postroad members list`")]
     Unknown {
-        /// Which.
+        /// The node ID.
         node: u64,
     },
-    /// No CreateCluster came before.
+    /// The cluster has not been created yet.
     #[error("node {node} announced itself before the cluster was created; it tries again")]
     NoCluster {
-        /// Which.
+        /// The node ID.
         node: u64,
     },
 }
 
-/// A group's name for people: shard s is group s + 1.
+/// Displays a Raft group's name. Shard `s` is group `s + 1`.
 #[derive(Clone, Copy, Debug)]
 pub struct GroupName(pub u32);
 

@@ -1,11 +1,12 @@
-//! Placement: which node holds a replica of which group, and who should lead it. Pure: nodes, groups and the number of
-//! copies come in, the next step comes out.
+//! Plans which nodes hold each Raft group's replicas and which should lead. Pure: takes nodes,
+//! groups and the replication factor, and returns the next step.
 //!
-//! The planner is a descent. A step is taken only when it makes, in this order of weight, less of: replicas on nodes
-//! that must have none, replicas above or below the number of copies, replicas of one group that share a machine, those
-//! that share a zone, and the sum of squares of what nodes hold. Every step lowers that, so repeated steps end; what they
-//! end at is [`PlacementMap::desired`]. Without zones and with a machine for each node, that is even within one: where two nodes
-//! differ by two, the fuller one has a group that the other has not.
+//! The planner is a greedy descent. Each step must reduce, in order of priority: replicas on nodes
+//! that must have none, deviation from the replication factor, a group's replicas sharing a
+//! machine, those sharing a zone, and the sum of squared replica counts per node. Repeated steps
+//! therefore terminate, at [`PlacementMap::desired`]. Without zones and with one machine per node,
+//! the result is balanced within one replica, because a node with two more replicas than another
+//! always has a group that the other lacks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,61 +14,63 @@ use std::sync::Arc;
 /// A node as the planner sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
-    /// May be empty: then all such nodes share the zone without a name.
+    /// The node's zone. All nodes with an empty zone count as one zone.
     pub zone: Arc<str>,
-    /// May be empty: then it counts as a machine of its own.
+    /// The node's machine. An empty value counts as a machine of its own.
     pub machine: Arc<str>,
-    /// It may have replicas; if not, it loses those that it has.
+    /// Whether the node may have replicas. If not, its replicas are moved away.
     pub can_host: bool,
-    /// It could take one more now: it answers and has room. If not, it keeps what it has, and others are chosen.
+    /// Whether the node is responsive and has room for another replica. If not, it keeps its
+    /// replicas but gets no new ones.
     pub accepts_replicas: bool,
-    /// It should lead.
+    /// Whether the node is eligible to lead.
     pub can_lead: bool,
 }
 
-/// A group as it is placed.
+/// A Raft group's placement.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Group {
     /// Nodes with a replica that votes.
     pub voters: BTreeSet<u64>,
-    /// Who should lead; 0: nobody is chosen yet.
+    /// The preferred leader, or 0 if none is chosen yet.
     pub leader: u64,
 }
 
-/// One step: never more than one replica of a group.
+/// One placement step. Affects at most one replica of a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Change {
-    /// Fewer copies than there should be.
+    /// Adds a replica to an under-replicated group.
     Add {
-        /// The new one.
+        /// The node that gets the replica.
         node: u64,
     },
-    /// More copies than there should be.
+    /// Removes a replica from an over-replicated group.
     Remove {
-        /// The one that goes.
+        /// The node that loses the replica.
         node: u64,
     },
-    /// A copy moves; the new one is whole before the old one goes.
+    /// Moves a replica. The new one is complete before the old one is removed.
     Replace {
-        /// The one that goes.
+        /// The source node.
         old: u64,
-        /// The new one.
+        /// The target node.
         new: u64,
     },
 }
 
-/// All that the planner looks at.
+/// The placement planner's input: nodes, groups and replication factor.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PlacementMap {
-    /// By node id.
+    /// Nodes by ID.
     pub nodes: BTreeMap<u64, Node>,
-    /// By number.
+    /// Groups by number.
     pub groups: BTreeMap<u32, Group>,
-    /// Copies of each group.
+    /// The replication factor.
     pub factor: usize,
 }
 
-/// The first map of a cluster: the same on each of its first nodes, which know nothing yet but the list of themselves.
+/// Returns a cluster's initial placement. It depends only on the arguments, so all initial nodes
+/// compute the same one.
 pub fn initial_map(nodes: &[u64], groups: u32, factor: usize) -> PlacementMap {
     let node = Node {
         zone: "".into(),
@@ -97,7 +100,7 @@ pub fn initial_map(nodes: &[u64], groups: u32, factor: usize) -> PlacementMap {
 }
 
 impl PlacementMap {
-    /// The best step for a group that is not `busy`; `None`: all is as it should be, or nothing can be bettered now.
+    /// Returns the best step for a group not in `busy`, or `None` if nothing can be improved now.
     pub fn next_step(&self, busy: &BTreeSet<u32>) -> Option<(u32, Change)> {
         let idle = || self.groups.iter().filter(|(id, _)| !busy.contains(*id));
         idle()
@@ -106,7 +109,7 @@ impl PlacementMap {
             .or_else(|| self.rebalance(busy))
     }
 
-    /// Takes a step.
+    /// Applies a step to a group.
     pub fn apply(&mut self, group: u32, change: Change) {
         let Some(group) = self.groups.get_mut(&group) else {
             return;
@@ -128,7 +131,7 @@ impl PlacementMap {
         }
     }
 
-    /// Where repeated steps lead, and how many there are.
+    /// Returns the placement that repeated steps converge to, and the number of steps.
     pub fn desired(&self) -> (PlacementMap, usize) {
         let (mut map, mut steps) = (self.clone(), 0);
         while let Some((group, change)) = map.next_step(&BTreeSet::new()) {
@@ -138,7 +141,7 @@ impl PlacementMap {
         (map, steps)
     }
 
-    /// Replicas on each node.
+    /// Returns the number of replicas on each node.
     pub fn replica_counts(&self) -> BTreeMap<u64, usize> {
         let mut held: BTreeMap<u64, usize> = self.nodes.keys().map(|id| (*id, 0)).collect();
         for voter in self.groups.values().flat_map(|group| &group.voters) {
@@ -157,7 +160,8 @@ impl PlacementMap {
         self.nodes.get(&node).is_some_and(|node| node.can_host)
     }
 
-    /// What would fail together with a replica on this node: the group's other replicas on its machine, then in its zone.
+    /// Counts the group's other replicas that share this node's machine, and those that share its
+    /// zone.
     fn colocated(&self, group: &Group, node: u64) -> (usize, usize) {
         let Some(here) = self.nodes.get(&node) else {
             return (0, 0);
@@ -176,7 +180,8 @@ impl PlacementMap {
         shared
     }
 
-    /// The node for one more replica of a group, as if `without` had none: the emptiest machine, zone, then node.
+    /// Picks the node for an additional replica, ignoring the replica on `without`. Prefers the
+    /// least used machine, then zone, then node.
     fn best_for(&self, id: u32, without: Option<u64>) -> Option<u64> {
         let mut group = self.groups.get(&id)?.clone();
         if let Some(node) = without {
@@ -194,11 +199,11 @@ impl PlacementMap {
             .map(|(_, _, id)| id)
     }
 
-    /// Replicas on nodes that must have none, and the wrong number of them.
+    /// Returns a step that fixes a replica on a node that must have none, or a wrong replica count.
     fn repair(&self, id: u32, group: &Group) -> Option<Change> {
         let surplus = group.voters.len() > self.factor;
         if let Some(&old) = group.voters.iter().find(|voter| !self.can_host(**voter)) {
-            // Without a place for the copy it stays: a group is never left with fewer than it should have.
+            // If there is no target, the replica stays. A group is never left under-replicated.
             return match surplus {
                 true => Some(Change::Remove { node: old }),
                 false => self
@@ -211,7 +216,8 @@ impl PlacementMap {
         }
         if surplus {
             let held = self.replica_counts();
-            // One that is silent or full goes first: what stays must be able to go on without it.
+            // Remove replicas from unresponsive or full nodes first, since the remaining ones must
+            // work without them.
             let rank = |voter: &u64| {
                 let colocated = self.colocated(group, *voter);
                 (
@@ -227,7 +233,7 @@ impl PlacementMap {
         None
     }
 
-    /// Two replicas of a group share a machine or a zone while another has fewer.
+    /// Returns a step that moves a replica out of a shared machine or zone into a less crowded one.
     fn spread(&self, id: u32, group: &Group) -> Option<Change> {
         let held = self.replica_counts();
         let voters = group.voters.iter();
@@ -242,14 +248,16 @@ impl PlacementMap {
         })
     }
 
-    /// What a replica on `new` would share once the one on `old` is gone.
+    /// Counts the replicas that would share a machine and a zone with `new` after the one on `old`
+    /// is removed.
     fn colocated_without(&self, group: &Group, new: u64, old: u64) -> (usize, usize) {
         let mut rest = group.clone();
         rest.voters.remove(&old);
         self.colocated(&rest, new)
     }
 
-    /// A replica from a node with many to one with at least two fewer, without crowding a machine or a zone.
+    /// Returns a step that moves a replica to a node with at least two fewer, without worsening
+    /// machine or zone spread.
     fn rebalance(&self, busy: &BTreeSet<u32>) -> Option<(u32, Change)> {
         let held = self.replica_counts();
         let hosts = held.iter().filter(|(id, _)| self.can_host(**id));
@@ -274,8 +282,9 @@ impl PlacementMap {
         })
     }
 
-    /// Who should lead each group: as it is, unless that is no voter, should not lead, or leads more than others could
-    /// take from it. A group whose voters all should not lead is led by one of them all the same.
+    /// Returns the preferred leader of each group. The current one is kept unless it is not a
+    /// voter, is ineligible, or can be rebalanced to a less loaded node. If no voter is eligible,
+    /// one is chosen anyway.
     pub fn leaders(&self) -> BTreeMap<u32, u64> {
         let mut led: BTreeMap<u64, usize> = self.nodes.keys().map(|id| (*id, 0)).collect();
         let mut leaders = BTreeMap::new();
@@ -316,8 +325,8 @@ impl PlacementMap {
         }
     }
 
-    /// Groups to hand on (group, from, to), one after another, so that a node leads one less and another, which leads at
-    /// least two less than that one, leads one more.
+    /// Finds a chain of leadership transfers (group, from, to) that shifts one leadership from a
+    /// node to another that leads at least two fewer groups.
     fn find_transfer_path(
         &self,
         leaders: &BTreeMap<u32, u64>,
@@ -359,7 +368,7 @@ impl PlacementMap {
 }
 
 impl super::ControlState {
-    /// What the planner looks at.
+    /// Builds the placement planner's input.
     pub fn map(&self) -> PlacementMap {
         let is_exhausted = |id: u64| {
             let mut counts = self

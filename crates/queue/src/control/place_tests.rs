@@ -1,4 +1,5 @@
-//! Properties of the planner: it ends, it spreads, it evens out, it moves little, and it never leaves a group short.
+//! Property tests for the planner: termination, spread, balance, minimal moves and no
+//! under-replication.
 
 use proptest::prelude::*;
 
@@ -34,7 +35,7 @@ fn led(map: &PlacementMap, leaders: &BTreeMap<u32, u64>) -> BTreeMap<u64, usize>
     led
 }
 
-/// A cluster that has run: a first map on some of its nodes, then nodes with zones that came and some that go.
+/// Generates an initial placement, then adds nodes with zones and marks some for removal.
 fn cluster() -> impl Strategy<Value = PlacementMap> {
     let factor = prop_oneof![Just(1_usize), Just(3), Just(5)];
     let zones = prop_oneof![Just(1_usize), 1..5_usize];
@@ -141,7 +142,7 @@ proptest! {
         let mut map = map;
         for (id, node) in &mut map.nodes {
             let machine = if one_each { *id } else { id % machines };
-            // A machine stands in one zone.
+            // Each machine is in exactly one zone.
             (node.machine, node.zone) = (format!("m{machine}").into(), format!("z{}", machine % 3).into());
         }
         let (end, _) = map.desired();
@@ -165,7 +166,7 @@ proptest! {
         let go = |id: &u64| !map.nodes[id].can_host;
         let forced = map.groups.values().flat_map(|group| &group.voters).filter(|id| go(id)).count();
         let least = minimal_moves(&map, &end);
-        // A copy that must go may have only a fuller node to go to: another one then makes room there.
+        // A replica that must move may only fit on a fuller node, which then needs one extra move.
         prop_assert!((least..=least + forced).contains(&steps), "{} steps, {} are needed", steps, least);
         let leaders = end.leaders();
         prop_assert_eq!(leaders.len(), end.groups.len());
@@ -226,7 +227,8 @@ fn leaving_node_keeps_replicas_without_a_target() {
     assert_eq!(map.next_step(&BTreeSet::new()), None);
 }
 
-/// A node that was added and died before it had a replica was the emptiest, and so the target of every move: none was made.
+/// A node that died before getting any replica is the emptiest, but must not become the target of
+/// every move.
 #[test]
 fn unavailable_node_keeps_replicas_but_gets_no_new_ones() {
     let mut map = initial_map(&[1, 2, 3, 4, 5], 6, 3);
@@ -273,7 +275,7 @@ fn replication_factor_can_grow_and_shrink() {
     assert!(spread(&one.replica_counts(), |_| true) <= 1);
 }
 
-/// With a dead node among three copies the single one that is left must not be the dead one.
+/// When reducing the replication factor, the remaining replicas must not be on the dead node.
 #[test]
 fn surplus_replicas_leave_unavailable_nodes_first() {
     for dead in 1..=5 {

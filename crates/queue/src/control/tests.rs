@@ -1,4 +1,4 @@
-//! Who is taken, who is let go, and where groups are put.
+//! Tests node admission, node removal and group placement.
 
 use super::*;
 
@@ -181,7 +181,7 @@ fn never_fewer_nodes_than_copies() {
         remove(&mut state, 3),
         ControlEffect::Refused { .. }
     ));
-    // It holds nothing yet, but the copies of 2 are to go there.
+    // Node 4 has no replicas yet, but is the target for those of node 2.
     let ControlEffect::Refused { why, .. } = remove(&mut state, 4) else {
         panic!("2 could never leave");
     };
@@ -237,7 +237,8 @@ fn a_replica_that_comes_back_is_a_new_peer() {
     );
 }
 
-/// The new node died on the way: the old replica is still a member, and a second one beside it would never be.
+/// The target node died during a move. The old replica is still a member, so it must keep its peer
+/// ID.
 #[test]
 fn aborted_move_keeps_the_peer_id() {
     let mut state = three();

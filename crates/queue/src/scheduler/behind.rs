@@ -1,4 +1,4 @@
-//! What lanes have left on disk: their spans, and which of them is to read on.
+//! Tracks each lane's span (the range of its rows left on disk) and which lanes need a refill.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -9,12 +9,12 @@ use super::span::{LaneGroup, Position, Span};
 use crate::LaneKey;
 
 impl Lanes {
-    /// Whether a lane is to read on.
+    /// Whether some lane needs a refill from disk and memory has room.
     pub(super) fn needs_refill(&self) -> bool {
         !self.refill_queue.is_empty() && !self.no_room(self.now)
     }
 
-    /// The lane whose turn it is to read on.
+    /// Takes the next lane to refill, in round-robin order.
     pub(super) fn take_refill_lane(&mut self) -> Option<LaneId> {
         let later = self.refill_queue.range(self.next_refill..).next();
         let id = *later
@@ -25,7 +25,7 @@ impl Lanes {
         Some(id)
     }
 
-    /// Whether the lane's span has this position.
+    /// Whether the lane's on-disk span contains this position.
     pub(super) fn will_read(&self, lane: &LaneKey, at: Position) -> bool {
         let span = self.find(lane).and_then(|(_, lane)| lane.disk_span);
         span.is_some_and(|span| (span.from..=span.through).contains(&at))
@@ -37,7 +37,7 @@ impl Lanes {
         self.spans_starting_in(group, all).nth(1).is_none()
     }
 
-    /// The lanes of a group whose spans begin within `range`.
+    /// Returns the group's lanes whose spans start within `range`.
     fn spans_starting_in(
         &self,
         group: &LaneGroup,
@@ -48,8 +48,9 @@ impl Lanes {
         self.disk_spans.range(first..=last).map(|(.., id)| *id)
     }
 
-    /// Takes the spans that begin within `range` from their lanes, and puts their ends into `span_ends`. Whoever calls gives back
-    /// what he has not read by [`Lanes::add_disk_span`], or else calls [`Lanes::update_refill_state`].
+    /// Takes the spans that start within `range` from their lanes and records their ends in
+    /// `span_ends`. The caller must return unread parts with [`Lanes::add_disk_span`], or else call
+    /// [`Lanes::update_refill_state`].
     pub(super) fn take_spans(
         &mut self,
         group: &LaneGroup,
@@ -68,13 +69,14 @@ impl Lanes {
         }
     }
 
-    /// There may be more of the lane on disk, within `span`.
+    /// Records that the lane may have more rows on disk within `span`.
     pub(super) fn add_disk_span(&mut self, id: LaneId, span: Span) {
         self.extend_span(id, span);
         self.update_refill_state(id);
     }
 
-    /// The same for a lane that is about to get a head in exchange.
+    /// Extends a lane's span without updating its refill state, for a lane about to swap a cached
+    /// item.
     pub(super) fn extend_span(&mut self, id: LaneId, span: Span) {
         let Some(lane) = self.get_mut(id) else { return };
         let before = lane.disk_span;
@@ -89,8 +91,9 @@ impl Lanes {
         self.disk_spans.insert((group, span.from, id));
     }
 
-    /// A lane below half of its cap with more on disk is hungry, and one that has nothing ready while something on disk
-    /// may be; an empty one with nothing there goes.
+    /// Updates a lane's refill state. A lane with rows on disk needs a refill if it is below half
+    /// its cap, or has nothing ready while a row on disk may be due. An empty lane with nothing on
+    /// disk is removed.
     pub(super) fn update_refill_state(&mut self, id: LaneId) {
         if let Some(due) = self.get_mut(id).and_then(|lane| lane.recheck_at.take()) {
             self.rechecks.remove(&(due, id));

@@ -1,4 +1,5 @@
-//! One consumer of a shard: its ring of lanes, its windows, and what is Busy or parked for it.
+//! The scheduler's state for one consumer (a delivery node's lease session): its ring of lanes,
+//! windows, busy destinations and parked lanes.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -10,35 +11,36 @@ use super::lane::{Lane, LaneId, first_lane_key};
 use super::ring::Ring;
 use crate::{ItemId, LaneKey, Timestamp};
 
-/// Unsettled items of a lane that a consumer gets until it says otherwise.
+/// Default maximum of unsettled items per lane for a consumer.
 pub const WINDOW_ITEMS: u32 = 20;
 
-/// Destinations of which a consumer can say something: one that says more keeps the defaults for the rest.
+/// Maximum destinations for which a consumer can set flow control. Further ones use the defaults.
 pub const FLOWS_MAX: usize = 100_000;
 
-/// A lane that holds octets of a consumer's credit gets more of it only while they are at most this part (a quarter)
-/// of what is left. So large mail for a host that does not answer leaves something to the others also where several shards
-/// hand it out on the same credit (Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet switches",
-/// 1998). A lane's first item goes out whatever its size, unless all lanes of its destination together hold more than is left.
+/// A lane that holds some of a consumer's byte credit gets more only while it holds at most a
+/// quarter of the remainder. Large mail for an unresponsive host thus leaves credit for others,
+/// even if several shards draw on the same credit (Choudhury and Hahne, "Dynamic queue length
+/// thresholds for shared-memory packet switches", 1998). A lane's first item is sent whatever its
+/// size, unless its destination's lanes together hold more than the remainder.
 pub const BYTE_SHARE_DIVISOR: u64 = 4;
 
-/// What a consumer wants of a destination.
+/// A consumer's flow control settings for one destination.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct Flow {
-    /// Of each of its lanes.
+    /// Maximum unsettled items per lane.
     window: Option<u32>,
     busy: Option<Timestamp>,
-    /// It is Busy because its hosts said so.
+    /// Whether the destination is busy because its hosts said so, rather than being unreachable.
     is_reachable: bool,
-    /// Why it is Busy, for people.
+    /// Human-readable reason why the destination is busy.
     reason: Option<Arc<str>>,
 }
 
-/// What a consumer has of a lane and has not settled.
+/// A consumer's unsettled items in one lane.
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
     items: u32,
-    /// Of the credit.
+    /// Bytes charged to the credit.
     size_bytes: u64,
 }
 
@@ -46,7 +48,7 @@ struct Load {
 #[derive(Debug)]
 pub(super) struct Park {
     pub(super) until: Timestamp,
-    /// For people; it may be empty.
+    /// Human-readable reason. May be empty.
     pub(super) reason: Arc<str>,
 }
 
@@ -54,37 +56,39 @@ pub(super) struct Park {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum LaneCapacity {
     Open,
-    /// The consumer is not there or takes other classes, the lane is Busy or parked, or its window is full.
+    /// The consumer is disconnected or does not take this class, the lane is busy or parked, or its
+    /// window is full.
     Closed,
-    /// The lane's octets, or its destination's, would not leave enough of the credit to others.
+    /// The lane or its destination holds too much of the byte credit.
     NoByteCredit,
 }
 
-/// See the file's text.
+/// The scheduler's state for one lease session.
 #[derive(Debug, Default)]
 pub(super) struct Consumer {
     connected: bool,
-    /// Empty: all.
+    /// Accepted mail classes. Empty means all.
     classes: Vec<Arc<str>>,
     pub(super) ring: Ring,
     flows: BTreeMap<Destination, Flow>,
     /// Each is in the scheduler's `parks` too.
     pub(super) parks: BTreeMap<LaneKey, Park>,
-    /// The sums of `unsettled`.
+    /// Totals of `unsettled` per lane.
     loads: BTreeMap<LaneKey, Load>,
-    /// Of all `loads`.
+    /// Total bytes in `loads`.
     size_bytes: u64,
-    /// The lane of each unsettled item, and what it takes of the credit. What an earlier leader handed out takes nothing: its
-    /// octets came off the credit before this leader got any.
+    /// The lane and charged bytes of each unsettled item. Items leased by an earlier leader charge
+    /// nothing, since they were deducted before this leader got any credit.
     unsettled: BTreeMap<ItemId, (LaneKey, u64)>,
-    /// Lanes that left the ring because their octets or their destination's were too many, each with the number of its refusal.
-    /// They come back in that order.
+    /// Lanes removed from the ring for lack of byte credit, each with a sequence number. They
+    /// return in that order.
     credit_blocked: BTreeMap<LaneKey, u64>,
     block_sequence: u64,
 }
 
 impl Consumer {
-    /// Whether anything changed: then the lanes are to be offered.
+    /// Marks the consumer as connected. Returns whether anything changed, in which case the caller
+    /// must offer it the lanes.
     pub(super) fn connect(&mut self, classes: Vec<Arc<str>>) -> bool {
         if self.connected && self.classes == classes {
             return false;
@@ -108,14 +112,15 @@ impl Consumer {
         self.connected && (self.classes.is_empty() || classes.any(|taken| **taken == *class))
     }
 
-    /// A lane comes to the end of its tenant's part of the ring, if it has something ready and is not there.
+    /// Appends a lane to its tenant's part of the ring, if it has a ready item and is not already
+    /// there.
     pub(super) fn offer(&mut self, id: LaneId, lane: &Lane) {
         if lane.is_ready() && self.accepts_class(&lane.key.class) {
             self.ring.push(lane.tenant, id);
         }
     }
 
-    /// `left`: octets of the credit.
+    /// Returns whether the lane may send an item, given `left` bytes of remaining credit.
     pub(super) fn room(&self, lane: &LaneKey, left: u64) -> LaneCapacity {
         match self.own_room(lane, left) {
             LaneCapacity::Open if self.holds_more(&lane.destination, left) => {
@@ -125,7 +130,8 @@ impl Consumer {
         }
     }
 
-    /// Whether the lanes of a destination together hold more than `left`. They are summed only if all destinations together do.
+    /// Whether the lanes of a destination together hold more than `left`. They are summed only if
+    /// all destinations together do.
     fn holds_more(&self, destination: &Destination, left: u64) -> bool {
         if self.size_bytes <= left {
             return false;
@@ -165,7 +171,7 @@ impl Consumer {
         self.busy_until(destination).is_some()
     }
 
-    /// Busy, and no host of it can be reached.
+    /// Whether the destination is busy because none of its hosts is reachable.
     pub(super) fn is_unreached(&self, destination: &Destination) -> bool {
         let flow = self.flows.get(destination);
         flow.is_some_and(|flow| flow.busy.is_some() && !flow.is_reachable)
@@ -183,7 +189,7 @@ impl Consumer {
         }
     }
 
-    /// Until when it is Busy, and why, for people.
+    /// Returns until when the destination is busy, and a human-readable reason.
     pub(super) fn pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
         let flow = self.flows.get(destination)?;
         let why = || match flow.is_reachable {
@@ -197,7 +203,7 @@ impl Consumer {
         self.flows.get(destination)?.busy
     }
 
-    /// The lane left the ring for [`LaneCapacity::NoByteCredit`].
+    /// Records that the lane left the ring because of [`LaneCapacity::NoByteCredit`].
     pub(super) fn block_on_credit(&mut self, lane: LaneKey) {
         self.block_sequence += 1;
         self.credit_blocked
@@ -205,10 +211,10 @@ impl Consumer {
             .or_insert(self.block_sequence);
     }
 
-    /// The lanes whose octets were too many, and are not any more.
+    /// Removes and returns the credit-blocked lanes that now fit in `left` bytes.
     pub(super) fn take_fitting(&mut self, left: u64) -> Vec<LaneKey> {
         let mut fit = Vec::new();
-        // The lanes of a destination lie together, so it is summed once.
+        // A destination's lanes are adjacent, so each destination is summed once.
         let (mut summed, mut too_many) = (None, false);
         for lane in self.credit_blocked.keys() {
             if summed.replace(&lane.destination) != Some(&lane.destination) {
@@ -221,7 +227,8 @@ impl Consumer {
         self.take_blocked(fit)
     }
 
-    /// The lanes of a destination that left the ring for [`LaneCapacity::NoByteCredit`], whether or not they fit now.
+    /// The lanes of a destination that left the ring for [`LaneCapacity::NoByteCredit`], whether or
+    /// not they fit now.
     pub(super) fn take_blocked_of(&mut self, destination: &Destination) -> Vec<LaneKey> {
         if self.credit_blocked.is_empty() {
             return Vec::new();
@@ -234,7 +241,7 @@ impl Consumer {
         self.take_blocked(own.cloned().collect())
     }
 
-    /// Takes these lanes out of `credit_blocked`, and gives them in the order of their refusal.
+    /// Removes these lanes from `credit_blocked` and returns them in the order they were blocked.
     fn take_blocked(&mut self, mut lanes: Vec<LaneKey>) -> Vec<LaneKey> {
         lanes.sort_by_cached_key(|lane| self.credit_blocked.get(lane).copied());
         for lane in &lanes {
@@ -243,7 +250,7 @@ impl Consumer {
         lanes
     }
 
-    /// `size_bytes`: what it takes of the credit. An item counts once.
+    /// Charges an item of `size_bytes` bytes to the credit. An item is counted only once.
     pub(super) fn add_unsettled(&mut self, lane: LaneKey, item: ItemId, size_bytes: u64) {
         let Entry::Vacant(entry) = self.unsettled.entry(item) else {
             return;
@@ -255,7 +262,7 @@ impl Consumer {
         entry.insert((lane, size_bytes));
     }
 
-    /// Gives the lane that has more room now.
+    /// Releases an item's credit and returns its lane.
     pub(super) fn remove_unsettled(&mut self, item: ItemId) -> Option<LaneKey> {
         let (lane, size_bytes) = self.unsettled.remove(&item)?;
         self.size_bytes = self.size_bytes.saturating_sub(size_bytes);
@@ -279,7 +286,7 @@ impl Consumer {
         }
     }
 
-    /// Until when it was Busy before.
+    /// Marks the destination as busy. Returns the previous end time, if any.
     pub(super) fn set_busy(
         &mut self,
         destination: &Destination,

@@ -1,4 +1,4 @@
-//! What applied entries change in the scheduler.
+//! Updates the scheduler from the effects of applied entries.
 
 use mail::Ulid;
 
@@ -7,7 +7,7 @@ use super::{Picked, Scheduler, offer_lane};
 use crate::{Effect, ItemId, LaneKey, LeaseSessionId};
 
 impl Scheduler {
-    /// Takes in what an applied entry did. Every effect of every entry goes here, in order.
+    /// Applies one effect. Every effect of every entry must be passed here, in order.
     pub fn observe(&mut self, effect: &Effect) {
         match effect {
             Effect::Waiting {
@@ -22,7 +22,7 @@ impl Scheduler {
                     item: *item,
                 };
                 match self.picked.get_mut(item) {
-                    // Its grant is on the way; the answer to that one comes.
+                    // A grant is in flight, and its own effect will follow.
                     Some(picked) => picked.restore = Some((lane.clone(), head)),
                     None => self.insert(lane, head),
                 }
@@ -64,7 +64,7 @@ impl Scheduler {
             Some(picked) if picked.session == session => {
                 self.picked.remove(&item);
             }
-            // Not by a pick of this leader's, or by one that it gave up.
+            // The grant came from another leader, or from a pick that this leader abandoned.
             _ => {
                 self.lanes.remove(item);
                 let consumer = self.consumers.entry(session).or_default();
@@ -88,7 +88,8 @@ impl Scheduler {
         if let Some(consumer) = self.consumers.get_mut(&session)
             && let Some(lane) = consumer.remove_unsettled(item)
         {
-            // Lanes that wait for the destination's octets go first, or the one that had them would keep them for ever.
+            // Offer the lanes waiting for the destination's byte credit first, or this lane would
+            // keep it forever.
             for waiting in consumer.take_blocked_of(&lane.destination) {
                 offer_lane(&self.lanes, consumer, &waiting);
             }
@@ -102,7 +103,8 @@ impl Scheduler {
         Some(picked)
     }
 
-    /// An Append turned out not to create its message. An earlier one, which was given up, may have made its items wait meanwhile.
+    /// Releases the express reservations of an Append that did not create its message. An earlier,
+    /// abandoned Append may have queued its items in the meantime.
     fn unreserve(&mut self, message: Ulid) {
         let all = ItemId { message, number: 0 }..=ItemId {
             message,

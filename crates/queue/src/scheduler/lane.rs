@@ -1,4 +1,5 @@
-//! One lane: its Waiting items that are in memory, ready or about to be, and where it has more on disk.
+//! One scheduler lane: its waiting items cached in memory, and the range of its remaining rows on
+//! disk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,10 +10,11 @@ use super::span::{LaneGroup, Position, Span};
 use super::tenants::TenantId;
 use crate::{DueKey, ItemId, LaneKey, Timestamp};
 
-/// Each so many picks of a lane take the oldest of the least urgent: urgency is no licence to starve the rest.
+/// Every Nth pick from a lane takes the oldest item of the lowest priority, so urgent mail cannot
+/// starve the rest.
 pub const AGING_INTERVAL: u32 = 8;
 
-/// A slot of `Lanes`; used again when its lane is gone.
+/// Index of a slot in `Lanes`. Reused after the lane is removed.
 pub(super) type LaneId = u32;
 
 /// A Waiting item in memory.
@@ -50,13 +52,13 @@ impl Head {
 pub(super) struct Lane {
     pub(super) key: LaneKey,
     pub(super) tenant: TenantId,
-    /// May go out, the most urgent first.
+    /// Items that are due, highest priority first.
     pub(super) ready: BTreeSet<Head>,
-    /// Due later, the soonest first.
+    /// Items due later, soonest first.
     pub(super) future: BTreeSet<(Timestamp, Head)>,
-    /// Here may be rows of the lane that are not in memory.
+    /// The range on disk that may hold uncached rows of this lane.
     pub(super) disk_span: Option<Span>,
-    /// When it is to be looked at again for those.
+    /// When to recheck the lane for a refill from disk.
     pub(super) recheck_at: Option<Timestamp>,
     pick_count: u32,
 }
@@ -82,12 +84,12 @@ impl Lane {
         self.ready.len() + self.future.len()
     }
 
-    /// When the first of its future comes due.
+    /// Returns the due time of the earliest future item.
     pub(super) fn next_due(&self) -> Option<Timestamp> {
         self.future.first().map(|(due, _)| *due)
     }
 
-    /// The head whose turn it is.
+    /// Returns the next item to lease.
     pub(super) fn next_head(&mut self) -> Option<Head> {
         self.pick_count = self.pick_count.wrapping_add(1);
         let last = *self.ready.last()?;
@@ -102,7 +104,7 @@ impl Lane {
         self.ready.first().copied()
     }
 
-    /// Its last head, if `head` goes before that one.
+    /// Returns the lane's last cached item if `head` should go before it.
     pub(super) fn displaced_by(&self, head: Head, now: Timestamp) -> Option<Head> {
         match (self.future.last(), self.ready.last()) {
             (Some((due, last)), _) if head.due <= now || head.due < *due => Some(*last),
@@ -112,7 +114,7 @@ impl Lane {
     }
 }
 
-/// Before all other lanes of the destination.
+/// Returns a key that sorts before all lanes of the destination.
 pub(super) fn first_lane_key(destination: &Destination) -> LaneKey {
     LaneKey {
         destination: destination.clone(),

@@ -1,7 +1,7 @@
-//! All lanes of a shard, and how they share memory.
+//! All lanes of a shard, and their shared memory budget.
 //!
-//! When one tenant's lanes fill memory, the scan stands still. A *reserve* beside that memory, of which each tenant gets
-//! little, lets the others' mail go on meanwhile.
+//! The scan stalls when one tenant's lanes fill memory. A separate *reserve*, with a small share
+//! per tenant, keeps other tenants' mail flowing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,27 +13,28 @@ use super::span::{LaneGroup, Position, Span};
 use super::tenants::Tenants;
 use crate::{ItemId, LaneKey, Timestamp};
 
-/// The reserve is this part (an eighth) of a shard's limit of heads: a dozen tenants can fill their shares of it.
+/// The reserve is an eighth of the shard's cache limit, so a dozen tenants can fill their shares.
 const RESERVE_DIVISOR: usize = 8;
 
-/// One tenant's share of the reserve is this part (a hundredth) of that limit: as much as a full lane.
+/// One tenant's share of the reserve is a hundredth of the shard's cache limit, the size of a full
+/// lane.
 const TENANT_RESERVE_DIVISOR: usize = 100;
 
-/// The sweep fills a lane up to this part (a tenth) of a lane's limit of heads: they must last until the next pass, and one
-/// lane that cannot go on must not take its tenant's whole share of the reserve.
+/// The sweep fills a lane to a tenth of its cache limit. That lasts until the next pass, but keeps
+/// one blocked lane from using its tenant's whole reserve share.
 const SWEEP_LANE_DIVISOR: usize = 10;
 
-/// What became of a row.
+/// The result of inserting a row.
 pub(super) enum Inserted {
-    /// Its lane has something ready now and had not before.
+    /// The lane just became ready.
     Ready(LaneId),
-    /// In memory, or noted in its lane as to be read later.
+    /// The row is cached, or its lane will read it later.
     Kept,
-    /// Memory is full and no lane knows of it.
+    /// Memory is full and no lane tracks the row.
     NoRoom,
 }
 
-/// A head, and where it is.
+/// A cached item and its location.
 #[derive(Debug)]
 struct CachedHead {
     head: Head,
@@ -51,15 +52,15 @@ pub(super) struct Lanes {
     heads: BTreeMap<ItemId, CachedHead>,
     /// How many lanes of a destination have something ready.
     ready: BTreeMap<Destination, u32>,
-    /// When the first of a lane's future comes due.
+    /// The due time of each lane's earliest future item.
     wakes: BTreeSet<(Timestamp, LaneId)>,
-    /// Where the span of each lane that has one begins.
+    /// The start of each lane's on-disk span.
     pub(super) disk_spans: BTreeSet<(LaneGroup, Position, LaneId)>,
-    /// Lanes with room and something on disk.
+    /// Lanes that have room and rows on disk.
     pub(super) refill_queue: BTreeSet<LaneId>,
-    /// They take turns: the next is this one or a later one.
+    /// Round-robin cursor: the next lane to refill is this one or a later one.
     pub(super) next_refill: LaneId,
-    /// When lanes are to be looked at again, for what they have on disk and is not due yet.
+    /// When to recheck lanes whose rows on disk are not due yet.
     pub(super) rechecks: BTreeSet<(Timestamp, LaneId)>,
     pub(super) now: Timestamp,
 }
@@ -110,7 +111,7 @@ impl Lanes {
         self.get(id).is_some_and(Lane::is_ready)
     }
 
-    /// Nothing of it is ready here, and it knows of nothing on disk.
+    /// Whether the lane has no ready items and no known rows on disk.
     pub(super) fn is_idle(&self, key: &LaneKey) -> bool {
         self.find(key)
             .is_none_or(|(_, lane)| !lane.is_ready() && lane.disk_span.is_none())
@@ -121,12 +122,13 @@ impl Lanes {
         first.into_iter().flatten().map(|(due, _)| *due).min()
     }
 
-    /// Heads outside the reserve.
+    /// Returns the number of cached items outside the reserve.
     fn used(&self) -> usize {
         self.heads.len() - self.tenants.reserved()
     }
 
-    /// Heads that a lane may have. When memory gets short, few long lanes must not keep all others out.
+    /// Returns the current cap on cached items per lane. It shrinks as memory fills, so a few long
+    /// lanes cannot crowd out the others.
     pub(super) fn cap(&self) -> usize {
         let Limits {
             per_lane,
@@ -144,28 +146,31 @@ impl Lanes {
         self.get(id).is_some_and(|lane| lane.len() >= self.cap())
     }
 
-    /// What is only read ahead takes half of memory at most, so that it never keeps out what could go now.
+    /// Returns the cache limit for an item with this due time. Read-ahead gets at most half of
+    /// memory, so it never displaces due items.
     fn limit(&self, due: Timestamp) -> usize {
         let max = self.limits.per_shard;
         if due > self.now { max / 2 } else { max }
     }
 
-    /// Memory has no room for a head that is due then.
+    /// Whether memory has no room for an item with this due time.
     pub(super) fn no_room(&self, due: Timestamp) -> bool {
         self.used() >= self.limit(due)
     }
 
-    /// The same for one that needs a new lane. Lanes count too, since one that has all its rows on disk has no head.
+    /// Like `no_room`, for an item that needs a new lane. Lanes count too, since one may have all
+    /// its rows on disk.
     pub(super) fn no_room_for_lane(&self, due: Timestamp) -> bool {
         self.used().max(self.by_key.len()) >= self.limit(due)
     }
 
-    /// Reading goes on: well below the half, so that not each pick begins a read.
+    /// Whether the scan may resume. The threshold is well below half, so that not every pick
+    /// triggers a read.
     pub(super) fn has_room_again(&self) -> bool {
         self.used().max(self.by_key.len()) < self.limits.per_shard / 8 * 3
     }
 
-    /// A row below the cursor.
+    /// Inserts a row from below the scan cursor.
     pub(super) fn insert(&mut self, key: &LaneKey, head: Head) -> Inserted {
         if self.holds(&head.item) {
             return Inserted::Kept;
@@ -181,7 +186,7 @@ impl Lanes {
         if !self.is_full(id) && self.reserve_takes(key, head) {
             return self.attach(id, head, true);
         }
-        // The last of the lane goes back to disk, if this one goes before it.
+        // Evict the lane's last item if this one goes before it.
         let last = self.get(id).and_then(|l| l.displaced_by(head, self.now));
         let Some(last) = last.and_then(|last| self.detach(last.item)) else {
             self.add_disk_span(id, Span::at(head.position()));
@@ -191,18 +196,18 @@ impl Lanes {
         self.attach(id, head, last.in_reserve)
     }
 
-    /// A row that is no head, and that is read later if the reserve does not take it.
+    /// Tries to cache a row in the reserve. If it does not fit, it is read again later.
     pub(super) fn insert_in_reserve(&mut self, key: &LaneKey, head: Head) -> Inserted {
         self.insert_in_reserve_below(self.cap(), key, head)
     }
 
-    /// The same for a row that the sweep found.
+    /// Tries to cache a row found by the sweep in the reserve.
     pub(super) fn insert_swept(&mut self, key: &LaneKey, head: Head) -> Inserted {
         let cap = self.cap().max(self.limits.per_lane / SWEEP_LANE_DIVISOR);
         self.insert_in_reserve_below(cap, key, head)
     }
 
-    /// `cap`: heads that the lane may have.
+    /// Tries to cache a row in the reserve if its lane has fewer than `cap` items.
     fn insert_in_reserve_below(&mut self, cap: usize, key: &LaneKey, head: Head) -> Inserted {
         if !self.reserve_takes(key, head) {
             return Inserted::NoRoom;
@@ -283,7 +288,7 @@ impl Lanes {
         Some(held)
     }
 
-    /// What is due becomes ready; the lanes that have something ready now and had not before.
+    /// Moves due items to the ready sets. Returns the lanes that just became ready.
     pub(super) fn promote_due(&mut self, now: Timestamp) -> Vec<LaneId> {
         self.now = now;
         while let Some((due, id)) = self.rechecks.first().copied()
@@ -314,7 +319,7 @@ impl Lanes {
         ripe
     }
 
-    /// `before`: what `wakes` has for the lane.
+    /// Updates the lane's entry in `wakes`. `before` is its current value there.
     fn update_wake(&mut self, id: LaneId, before: Option<Timestamp>) {
         let first = self.get(id).and_then(Lane::next_due);
         if let Some(before) = before.filter(|before| Some(*before) != first) {
@@ -336,7 +341,7 @@ impl Lanes {
         id
     }
 
-    /// The lane has neither a head nor a span.
+    /// Removes a lane that has no cached items and no span.
     pub(super) fn close(&mut self, id: LaneId) {
         let Some(lane) = self.slots[id as usize].take() else {
             return;

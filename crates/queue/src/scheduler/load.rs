@@ -1,4 +1,4 @@
-//! Reads `due` into memory: the scan over what is due soon, and lanes that read on where they had no room.
+//! Loads the `due` index into memory: scans rows that are due soon, and refills lanes from disk.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,16 @@ use super::{Limits, READ_AHEAD_MS, Scheduler};
 use crate::apply::next_ulid;
 use crate::{DueKey, ItemId, LaneKey, LeaseSessionId, Rows, Timestamp};
 
-/// Rows that one call of [`Scheduler::load`] reads, about: a few milliseconds.
+/// Approximate row budget for one call of [`Scheduler::load`]. Takes a few milliseconds.
 pub const LOAD_ROWS_MAX: usize = 4096;
 
-/// What the lookup of a row's tenant counts, in rows: two reads by key, each dearer than the next row of a range.
+/// Cost of looking up a row's tenant, in rows: two point reads, each more expensive than a range
+/// step.
 const LOOKUP_ROWS: usize = 4;
 
 impl Scheduler {
-    /// A new leader's scheduler: it knows the lease sessions and what they hold, and nothing that waits yet.
-    /// `rows` are as old as the last effect that it will not see.
+    /// Creates a new leader's scheduler with the existing lease sessions and their leases, but no
+    /// waiting items. `rows` must reflect exactly the effects that the scheduler will not observe.
     pub fn start(rows: &mut impl Rows, limits: Limits) -> Scheduler {
         let mut scheduler = Scheduler {
             now: rows.shard().time,
@@ -62,8 +63,9 @@ impl Scheduler {
         }
     }
 
-    /// Reads ahead; true: there is more to read at once. To be called at the start, and whenever
-    /// [`Scheduler::wants_load`]. `rows` must be as new as the last observed effect, or newer.
+    /// Loads waiting items and returns whether more can be read right away. Call at startup and
+    /// whenever [`Scheduler::wants_load`] is true. `rows` must be at least as new as the last
+    /// observed effect.
     pub fn load(&mut self, rows: &mut impl Rows, now: Timestamp) -> bool {
         self.advance(now);
         if self.stalled_on.is_some() && self.may_scan() {
@@ -76,7 +78,8 @@ impl Scheduler {
         if self.is_sweep_due() {
             self.run_sweep(rows, &mut budget);
         }
-        // A lane may read long without finding a row of its own, so the scan keeps half.
+        // A refill may read many rows without finding its own, so half of the budget is reserved
+        // for the scan.
         let for_scan = if self.may_scan() { budget / 2 } else { 0 };
         budget -= for_scan;
         while budget > 0
@@ -110,12 +113,12 @@ impl Scheduler {
             .is_none_or(|cursor| cursor.minute <= self.horizon())
     }
 
-    /// The last minute that is read.
+    /// Returns the last minute within the read-ahead range.
     fn horizon(&self) -> u64 {
         self.now.plus(READ_AHEAD_MS).0 / 60_000
     }
 
-    /// One page at the cursor.
+    /// Reads one page at the cursor.
     fn scan(&mut self, rows: &mut impl Rows, budget: &mut usize) {
         let horizon = self.horizon();
         let end = minute_start(horizon.saturating_add(1));
@@ -151,8 +154,8 @@ impl Scheduler {
         }
     }
 
-    /// Where the row's lane has no room for it, the cursor passes the rest of its group's minute in one seek, however much
-    /// that is, and leaves it to the lane and to the survey.
+    /// If the row's lane has no room, skips the rest of its group's minute with one seek and leaves
+    /// that range to the lane and the survey. Returns whether it skipped.
     fn skip_group_minute(&mut self, lane: &LaneKey, key: &DueKey) -> bool {
         let Some((id, _)) = self.lanes.find(lane) else {
             return false;
@@ -172,13 +175,13 @@ impl Scheduler {
         true
     }
 
-    /// Whether the item is a head or picked: then its row says nothing new.
+    /// Whether the item is already cached or picked, so its row can be ignored.
     pub(super) fn is_tracked(&self, item: &ItemId) -> bool {
         self.lanes.holds(item) || self.picked.contains_key(item)
     }
 
-    /// Reads a lane's span until the lane is full. Other lanes of its group whose spans begin on the way ride along, each until
-    /// it is full itself: tenants whose rows are mixed, and who make progress together, share one pass.
+    /// Refills a lane from its span until it is full. Other lanes of the group whose spans start
+    /// along the way are filled in the same pass, so tenants with interleaved rows share one read.
     fn refill_lane(&mut self, rows: &mut impl Rows, id: LaneId, budget: &mut usize) {
         let Some((lane, span)) = self
             .lanes
@@ -188,10 +191,11 @@ impl Scheduler {
             return;
         };
         let group = LaneGroup::from_lane(lane);
-        // By the invariant, the rows that are not known can then be no other lane's, and need no lookup.
+        // By the scheduler's invariant, unknown rows then belong to this lane and need no tenant
+        // lookup.
         let alone = !self.survey.may_find(lane) && self.lanes.has_at_most_one_span(&group);
         let only = alone.then(|| lane.clone());
-        // With the ends of their spans, which they do not have meanwhile.
+        // The lanes being refilled, with the ends of the spans taken from them.
         let mut span_ends = BTreeMap::new();
         self.lanes
             .take_spans(&group, span.from..=span.from, &mut span_ends);
@@ -236,7 +240,8 @@ impl Scheduler {
     }
 }
 
-/// Looks up whose row it is. Where the item or its message is missing the tenant is empty, and a grant will find that out.
+/// Looks up a row's lane. If the item or message is missing, the tenant is empty and the grant will
+/// detect it.
 pub(super) fn lane_of(rows: &mut impl Rows, key: &DueKey, budget: &mut usize) -> LaneKey {
     *budget = budget.saturating_sub(LOOKUP_ROWS);
     let item = rows.items().get(&key.item);
@@ -250,13 +255,13 @@ pub(super) fn lane_of(rows: &mut impl Rows, key: &DueKey, budget: &mut usize) ->
 }
 
 impl ItemId {
-    /// Before all others.
+    /// The lowest item ID.
     pub(crate) const FIRST: ItemId = ItemId {
         message: Ulid::nil(),
         number: 0,
     };
 
-    /// The id right after this one; the last one is its own successor.
+    /// Returns the ID following this one, saturating at the maximum message ID.
     pub(crate) fn next(self) -> ItemId {
         match self.number.checked_add(1) {
             Some(number) => ItemId { number, ..self },

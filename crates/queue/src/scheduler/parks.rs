@@ -1,7 +1,8 @@
-//! Parked lanes: a consumer that holds enough of a tenant's mail for a destination gets no more of it for a while.
+//! Parked lanes. A consumer that holds enough of a tenant's mail for a destination gets no more of
+//! it for a while.
 //!
-//! A park belongs to the consumer and names its lane by key, so it holds also while no item of the lane waits. It says
-//! nothing of the destination's hosts.
+//! A park belongs to the consumer and refers to the lane by key, so it persists while the lane is
+//! empty. It implies nothing about the destination's hosts.
 
 use std::sync::Arc;
 
@@ -12,11 +13,13 @@ use super::lane::first_lane_key;
 use super::{Scheduler, offer_lane};
 use crate::{LaneKey, LeaseSessionId, Timestamp};
 
-/// Lanes that one consumer may have parked: more than memory holds, with its reserve. Of further ones it goes on getting items.
+/// Maximum parked lanes per consumer, more than fit in memory with the reserve. Further lanes are
+/// not parked.
 pub const PARKS_MAX: usize = 125_000;
 
 impl Scheduler {
-    /// Nothing of a lane goes to a consumer before `until`; a time that has come wakes the lane. `why` is for people.
+    /// Stops leasing a lane's items to a consumer before `until`. A past time unparks the lane.
+    /// `why` is a human-readable reason.
     pub fn park(
         &mut self,
         session: LeaseSessionId,
@@ -37,7 +40,7 @@ impl Scheduler {
         }
     }
 
-    /// A lane is not parked for a consumer any more.
+    /// Unparks a lane for a consumer.
     pub fn unpark(&mut self, session: LeaseSessionId, lane: &LaneKey) {
         if let Some(consumer) = self.consumers.get_mut(&session)
             && let Some((lane, park)) = consumer.parks.remove_entry(lane)
@@ -47,7 +50,7 @@ impl Scheduler {
         }
     }
 
-    /// No lane is parked for a consumer any more.
+    /// Unparks all lanes for a consumer.
     pub fn end_parks(&mut self, session: LeaseSessionId) {
         let Some(consumer) = self.consumers.get_mut(&session) else {
             return;
@@ -58,8 +61,8 @@ impl Scheduler {
         }
     }
 
-    /// Where a lane is parked or its destination is Busy for all consumers that are there: until when for the first of them,
-    /// and why.
+    /// If the lane is parked or its destination is busy for every connected consumer, returns the
+    /// earliest end time and its reason.
     pub fn lane_pause(&self, lane: &LaneKey) -> Option<(Timestamp, Arc<str>)> {
         let connected = self.consumers.values().filter(|c| c.is_connected());
         let pauses = connected.map(|consumer| {
@@ -73,7 +76,7 @@ impl Scheduler {
         pauses?.into_iter().min_by_key(|(until, _)| *until)
     }
 
-    /// No lane of the destination is parked for anybody any more.
+    /// Unparks all lanes of the destination for all consumers.
     pub(super) fn end_parks_of(&mut self, destination: &Destination) {
         let mut parked = Vec::new();
         for (session, consumer) in &self.consumers {
@@ -86,7 +89,7 @@ impl Scheduler {
         }
     }
 
-    /// What was parked until now goes on.
+    /// Unparks lanes whose park has expired.
     pub(super) fn end_timed_parks(&mut self) {
         while let Some((until, ..)) = self.parks.first()
             && *until <= self.now

@@ -1,7 +1,8 @@
-//! Items that are kept back though their rows say that they are due, and what a person's `retry` ends.
+//! Items postponed in memory although their rows are due, and the pauses that an admin `retry`
+//! ends.
 //!
-//! A row's due time is never after its message's expiry (`requeue_or_apply_mark`), so of overdue mail the leader alone knows when the next
-//! attempt is to be. Another leader does not, and tries it at once.
+//! A row's due time is never after its message's expiry (`requeue_or_apply_mark`), so only the
+//! leader knows when overdue mail is next attempted. A new leader attempts it immediately.
 
 use std::sync::Arc;
 
@@ -10,14 +11,15 @@ use mail::Destination;
 use super::{Picked, Scheduler, offer_destination};
 use crate::{ItemId, LeaseSessionId, Timestamp};
 
-/// Items that are kept back at once: about 20 MB a shard, as the heads.
+/// Maximum postponed items. About 20 MB per shard, the same as the item cache.
 const POSTPONED_MAX: usize = 100_000;
 
-/// No consumer's: what is kept back goes to nobody.
+/// Placeholder session for postponed items, which belong to no consumer.
 const NO_SESSION: LeaseSessionId = LeaseSessionId(u64::MAX);
 
 impl Scheduler {
-    /// Keeps an item that is Leased now back until `until`, once it waits again. `false`: too many are kept back already.
+    /// Postpones a currently leased item until `until`, effective once it is waiting again. Returns
+    /// `false` if too many items are postponed.
     pub fn postpone(&mut self, item: ItemId, until: Timestamp) -> bool {
         if self.picked.contains_key(&item) {
             return true;
@@ -36,7 +38,7 @@ impl Scheduler {
         true
     }
 
-    /// An item that was kept back may go as soon as it waits.
+    /// Cancels an item's postponement.
     pub fn cancel_postponement(&mut self, item: ItemId) {
         let until = self.picked.get(&item).and_then(|picked| picked.until);
         if let Some(until) = until {
@@ -45,7 +47,7 @@ impl Scheduler {
         }
     }
 
-    /// What was kept back until now goes on.
+    /// Releases the items whose postponement has ended.
     pub(super) fn end_postponed(&mut self) {
         while let Some((until, item)) = self.postponed.first().copied() {
             if until > self.now {
@@ -56,8 +58,8 @@ impl Scheduler {
         }
     }
 
-    /// The destination is Busy for nobody any more, and none of its lanes is parked. A consumer for which that still holds says
-    /// so again.
+    /// Clears a destination's busy state and parked lanes for all consumers. A consumer that still
+    /// needs the pause requests it again.
     pub fn end_busy(&mut self, destination: &Destination) {
         self.end_parks_of(destination);
         for (session, consumer) in &mut self.consumers {
@@ -70,14 +72,14 @@ impl Scheduler {
         }
     }
 
-    /// A destination is Busy for a consumer because its hosts say that they want no mail now.
+    /// Records that a busy destination's hosts are reachable but are deferring mail.
     pub fn mark_reachable(&mut self, session: LeaseSessionId, destination: &Destination) {
         if let Some(consumer) = self.consumers.get_mut(&session) {
             consumer.set_reachable(destination);
         }
     }
 
-    /// Why a destination is Busy for a consumer, for people.
+    /// Sets the human-readable reason why a destination is busy for a consumer.
     pub fn set_busy_reason(
         &mut self,
         session: LeaseSessionId,
@@ -89,14 +91,15 @@ impl Scheduler {
         }
     }
 
-    /// Where a destination is Busy for all consumers that are there: until when for the first of them, and why.
+    /// If the destination is busy for every connected consumer, returns the earliest end time and
+    /// its reason.
     pub fn destination_pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
         let connected = self.consumers.values().filter(|c| c.is_connected());
         let pauses: Option<Vec<_>> = connected.map(|c| c.pause(destination)).collect();
         pauses?.into_iter().min_by_key(|(until, _)| *until)
     }
 
-    /// Whether no consumer that is there reaches the destination: its hosts were called a moment ago, in vain.
+    /// Whether every connected consumer recently failed to reach the destination's hosts.
     pub fn is_unreached_by_all(&self, destination: &Destination) -> bool {
         let mut connected = self
             .consumers

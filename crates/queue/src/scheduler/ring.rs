@@ -1,15 +1,16 @@
-//! A consumer's ring of two levels: tenants in turn, and each tenant's lanes in turn.
+//! A consumer's two-level round-robin: over tenants, and over each tenant's lanes.
 //!
-//! Both are circular lists over slot numbers, so that each step is O(1) and a lane takes a few octets of each consumer. A lane
-//! that is gone stays until its turn, or until its slot is offered as another tenant's.
+//! Both levels are circular lists of slot numbers, so each step is O(1) and a lane costs a few
+//! bytes per consumer. A removed lane stays until its turn, or until its slot is offered for
+//! another tenant.
 
 use super::lane::LaneId;
 use super::tenants::TenantId;
 
-/// Circular lists that share no member. Each is known by its first member.
+/// Disjoint circular doubly linked lists, each identified by its first member.
 #[derive(Debug, Default)]
 struct CircularLists {
-    /// By member: the one before it, and the one after it.
+    /// The previous and next member, indexed by member.
     links: Vec<(u32, u32)>,
 }
 
@@ -33,28 +34,28 @@ impl CircularLists {
     }
 }
 
-/// See the file's text.
+/// Round-robin order of a consumer's ready lanes, grouped by tenant.
 #[derive(Debug, Default)]
 pub(super) struct Ring {
     /// The tenants that have a lane here.
     tenants: CircularLists,
     first_tenant: Option<TenantId>,
-    /// One list for each of them.
+    /// One list of lanes per tenant.
     lanes: CircularLists,
-    /// By tenant.
+    /// The head of each tenant's list, indexed by tenant.
     first_lane: Vec<Option<LaneId>>,
-    /// By lane: in whose list it is.
+    /// The tenant whose list contains the lane, indexed by lane.
     tenant_of: Vec<Option<TenantId>>,
     len: usize,
 }
 
 impl Ring {
-    /// Lanes.
+    /// Returns the number of lanes.
     pub(super) fn len(&self) -> usize {
         self.len
     }
 
-    /// A lane comes last of its tenant's, unless it is among them.
+    /// Appends a lane to its tenant's list, unless it is already there.
     pub(super) fn push(&mut self, tenant: TenantId, lane: LaneId) {
         match *slot(&mut self.tenant_of, lane) {
             Some(known) if known == tenant => return,
@@ -70,7 +71,8 @@ impl Ring {
         self.len += 1;
     }
 
-    /// Takes out the first lane of the first tenant. The tenant keeps its turn until it is [`Ring::served`].
+    /// Takes out the first lane of the first tenant. The tenant keeps its turn until it is
+    /// [`Ring::served`].
     pub(super) fn pop(&mut self) -> Option<LaneId> {
         let tenant = self.first_tenant?;
         let lane = self.first_lane[tenant as usize]?;
@@ -78,7 +80,7 @@ impl Ring {
         Some(lane)
     }
 
-    /// The tenant got an item, so it comes last.
+    /// Moves a tenant that just got an item to the back.
     pub(super) fn served(&mut self, tenant: TenantId) {
         if self.first_tenant == Some(tenant) {
             self.first_tenant = Some(self.tenants.links[tenant as usize].1);

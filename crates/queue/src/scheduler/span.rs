@@ -6,13 +6,14 @@ use mail::{Destination, Ulid};
 
 use crate::{DueKey, ItemId, LaneKey, Rows, Timestamp};
 
-/// Rows of one read.
+/// Maximum rows per read.
 pub(super) const PAGE_ROWS: usize = 128;
 
-/// Rows of the first read after a seek: a group may have few in a minute, and what follows them is read in vain.
+/// Rows in the first read after a seek. A group may have few rows in a minute, so a larger read
+/// would be wasted.
 const FIRST_PAGE_ROWS: usize = 16;
 
-/// The lanes of all tenants for one destination and class: `due` does not tell their rows apart.
+/// All tenants' lanes for one destination and class. Their rows are interleaved in `due`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct LaneGroup {
     destination: Destination,
@@ -58,7 +59,7 @@ impl Position {
         }
     }
 
-    /// Before all rows of a minute.
+    /// Returns the position before all rows of a minute.
     pub(super) fn first(minute: u64) -> Position {
         Position {
             minute,
@@ -68,7 +69,7 @@ impl Position {
         }
     }
 
-    /// Behind all rows of a minute.
+    /// Returns the position after all rows of a minute.
     pub(super) fn last(minute: u64) -> Position {
         Position {
             minute,
@@ -86,7 +87,7 @@ impl Position {
         Position { item, ..self }
     }
 
-    /// When a row here is due at the earliest.
+    /// Returns the earliest due time of a row at this position.
     pub(super) fn due(self) -> Timestamp {
         Timestamp(self.minute.saturating_mul(60_000)).max(self.due)
     }
@@ -107,7 +108,7 @@ impl Span {
         }
     }
 
-    /// Both, and what lies between them.
+    /// Returns the smallest span that covers both.
     pub(super) fn join(self, other: Span) -> Span {
         Span {
             from: self.from.min(other.from),
@@ -116,19 +117,19 @@ impl Span {
     }
 }
 
-/// What a [`SpanReader`] comes to next.
+/// The result of one [`SpanReader`] step.
 pub(super) enum Step {
     Row(DueKey),
-    /// The span or the budget has ended; all rows before this position were given.
+    /// The span or the budget is exhausted. All rows before this position were returned.
     Stop(Position),
-    /// The group has no more rows below the cursor; what lies behind that is the scan's business.
+    /// The group has no more rows below the cursor. Later rows are left to the scan.
     End,
 }
 
-/// Gives the rows of a span, minute by minute.
+/// Reads the rows of a span, minute by minute.
 pub(super) struct SpanReader {
     group: LaneGroup,
-    /// What is still to be given.
+    /// The unread part of the span.
     rest: Span,
     page: std::vec::IntoIter<(DueKey, Arc<()>)>,
     page_rows: usize,
@@ -144,12 +145,12 @@ impl SpanReader {
         }
     }
 
-    /// The next row is here or later.
+    /// Returns a lower bound for the next row's position.
     pub(super) fn position(&self) -> Position {
         self.rest.from
     }
 
-    /// `budget`: rows that may still be read.
+    /// Returns the next row. `budget` is the number of rows that may still be read.
     pub(super) fn step(
         &mut self,
         rows: &mut impl Rows,

@@ -1,5 +1,6 @@
-//! The survey: reads once, in the background, what the scan passed over behind a full lane, since other tenants' rows may be
-//! among it. Groups take turns, so millions of rows for a dead destination do not hide those of a living one.
+//! The survey is a background pass that reads, once, the ranges the scan skipped because of a full
+//! lane, since they may hold other tenants' rows. Groups take turns, so millions of rows for a dead
+//! destination do not hide those of a healthy one.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -10,30 +11,31 @@ use super::load::lane_of;
 use super::span::{LaneGroup, Position, Span, SpanReader, Step};
 use crate::{LaneKey, Rows, Timestamp};
 
-/// Rows of one step of the survey: with their lookups, half of what one load may do.
+/// Rows per survey step. With their lookups, this is half of one load's budget.
 pub const SURVEY_ROWS: usize = 400;
 
-/// Cluster time between two steps, ms. That makes 20,000 rows a second: a campaign is read within seconds, and the thread has
-/// most of its time for mail.
+/// Cluster time between survey steps, in ms. Gives 20,000 rows per second, so a campaign is read
+/// within seconds while the thread stays mostly free for mail.
 pub const SURVEY_EVERY_MS: u64 = 20;
 
-/// What is still to be read.
+/// The skipped ranges that remain to be read.
 #[derive(Debug, Default)]
 pub(super) struct Survey {
     spans: BTreeMap<LaneGroup, Span>,
-    /// Whose turn it was.
+    /// The group read last, for round-robin.
     last: Option<LaneGroup>,
-    /// No step is taken before.
+    /// Earliest time of the next step.
     next: Timestamp,
 }
 
 impl Survey {
-    /// Whether it may still find rows of the lane.
+    /// Whether the survey may still find rows of the lane.
     pub(super) fn may_find(&self, lane: &LaneKey) -> bool {
         !self.spans.is_empty() && self.spans.contains_key(&LaneGroup::from_lane(lane))
     }
 
-    /// Whether it can take a span of the group and have no more than `groups`. If not, the scan reads those rows itself.
+    /// Whether a span for this group can be added without exceeding `groups` groups. If not, the
+    /// scan reads those rows itself.
     pub(super) fn has_room(&self, group: &LaneGroup, groups: usize) -> bool {
         self.spans.len() < groups || self.spans.contains_key(group)
     }
@@ -54,8 +56,8 @@ impl Survey {
 }
 
 impl Scheduler {
-    /// When [`Scheduler::load`] is to take the survey's next step, whether or not a consumer has credit; `None`: nothing is
-    /// left to survey.
+    /// Returns when [`Scheduler::load`] should run the next survey step, even if no consumer has
+    /// credit. `None` if nothing is left to survey.
     pub fn next_survey(&self) -> Option<Timestamp> {
         (!self.survey.spans.is_empty()).then_some(self.survey.next)
     }
@@ -64,7 +66,7 @@ impl Scheduler {
         self.next_survey().is_some_and(|next| next <= self.now)
     }
 
-    /// One step. Each row becomes a head, or lies within its lane's span afterwards.
+    /// Runs one survey step. Each row read ends up cached or within its lane's span.
     pub(super) fn run_survey(&mut self, rows: &mut impl Rows, budget: &mut usize) {
         self.survey.next = self.now.plus(SURVEY_EVERY_MS);
         let mut left = SURVEY_ROWS;

@@ -1,7 +1,9 @@
-//! The sweep: while memory is full and the scan stands still, it reads from the cursor to the present, again and again, and
-//! offers what is due to the reserve. So one tenant's paused backlog does not hide the others' waiting mail.
+//! While memory is full and the scan is stalled, the sweep repeatedly reads from the cursor to the
+//! present and offers due items to the reserve. This keeps one tenant's paused backlog from hiding
+//! other tenants' mail.
 //!
-//! It moves neither the cursor nor a span: what the reserve does not take is left to the next pass, or to the scan.
+//! The sweep moves neither the cursor nor any span. Rows that the reserve rejects are left to the
+//! next pass or the scan.
 
 use super::lane::Head;
 use super::lanes::Inserted;
@@ -9,20 +11,22 @@ use super::load::{lane_of, next_key};
 use super::{SURVEY_EVERY_MS, SURVEY_ROWS, Scheduler};
 use crate::{DueKey, Rows, Timestamp};
 
-/// Cluster time between two passes, ms: little beside a retry interval, and a long pause does not keep the thread reading.
+/// Cluster time between passes, in ms. Short compared to a retry interval, yet a long pause does
+/// not keep the thread reading.
 const SWEEP_PASS_INTERVAL_MS: u64 = 5_000;
 
-/// How far it has come.
+/// The sweep's progress.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
-    /// Where the pass goes on, and its last minute. It is kept while the scan moves, which may soon stand still again.
+    /// The current pass's resume position and last minute. Kept while the scan moves, since it may
+    /// soon stall again.
     pass: Option<(DueKey, u64)>,
-    /// No step is taken before.
+    /// Earliest time of the next step.
     next: Timestamp,
 }
 
 impl Scheduler {
-    /// When the next step is to be taken; `None`: the scan has room.
+    /// Returns when the next sweep step is due, or `None` if the scan is not stalled.
     pub(super) fn next_sweep(&self) -> Option<Timestamp> {
         let cursor = self.stalled_on.and(self.cursor.as_ref())?;
         let first_due = Timestamp(cursor.minute.saturating_mul(60_000));
@@ -33,7 +37,7 @@ impl Scheduler {
         self.next_sweep().is_some_and(|next| next <= self.now)
     }
 
-    /// One step, as long as one of the survey.
+    /// Runs one sweep step, of the same size as a survey step.
     pub(super) fn run_sweep(&mut self, rows: &mut impl Rows, budget: &mut usize) {
         let Some(cursor) = &self.cursor else { return };
         let (from, last_minute) = match self.sweep.pass.take() {

@@ -1,25 +1,26 @@
-//! The tenants that have lanes in memory: a small number for each, and its part of the reserve.
+//! Tracks the tenants that have lanes in memory: a compact ID for each, and its use of the cache
+//! reserve.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Used again when its tenant's last lane is gone.
+/// Compact tenant ID. Reused after the tenant's last lane is removed.
 pub(super) type TenantId = u32;
 
 #[derive(Debug)]
 struct Tenant {
     id: TenantId,
     lanes: usize,
-    /// Its heads in the reserve.
+    /// Number of the tenant's items in the reserve.
     reserved: usize,
 }
 
-/// See the file's text.
+/// The tenants that have lanes in memory.
 #[derive(Debug, Default)]
 pub(super) struct Tenants {
     by_name: BTreeMap<Arc<str>, Tenant>,
     free: Vec<TenantId>,
-    /// Heads of all of them in the reserve.
+    /// Total number of items in the reserve.
     reserved: usize,
 }
 
@@ -54,7 +55,7 @@ impl Tenants {
         self.by_name.get(name).map_or(0, |tenant| tenant.reserved)
     }
 
-    /// A head of a tenant that has a lane enters the reserve (1) or leaves it (-1).
+    /// Counts an item entering (1) or leaving (-1) the reserve. The tenant must have a lane.
     pub(super) fn count_reserved(&mut self, name: &str, change: isize) {
         if let Some(tenant) = self.by_name.get_mut(name) {
             tenant.reserved = tenant.reserved.saturating_add_signed(change);

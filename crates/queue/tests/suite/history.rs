@@ -1,4 +1,4 @@
-//! Which events the life of a message gives, and what they say.
+//! Tests the events emitted over a message's lifetime.
 
 use events::Kind::*;
 use events::{Detail, Event, Kind, Reason};

@@ -1,4 +1,4 @@
-//! The state machine, its scheduler and its questions, through what the crate shows.
+//! Tests the state machine, scheduler and queries through the crate's public API.
 
 mod common;
 mod history;

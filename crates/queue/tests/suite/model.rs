@@ -1,4 +1,5 @@
-//! Random commands, sensible and absurd, against a second, simpler state machine; what must hold is checked after each.
+//! Model-based test. Applies random commands, valid and invalid, to the state machine and a simpler
+//! model, checking invariants after each.
 
 mod history;
 mod machine;
@@ -14,7 +15,7 @@ use crate::common::{START_MS, TestShard, append, message, report, result, ulid};
 
 const MESSAGES: usize = 3;
 
-/// A command, in small numbers that meet each other often.
+/// A command over small ID ranges, so that commands often collide.
 #[derive(Clone, Debug)]
 enum Op {
     Append {
@@ -102,7 +103,8 @@ fn pause() -> impl Strategy<Value = u64> {
 }
 
 fn id(n: usize) -> Ulid {
-    // Some far behind cluster time, as of a body that came in for hours; the sweep has to find them all.
+    // Some IDs lag far behind cluster time, like an upload that took hours. The sweep must find
+    // them all.
     ulid(START_MS - (n as u64 % 3) * 3 * 3_600_000, n as u128)
 }
 
@@ -112,7 +114,7 @@ struct Run {
 }
 
 impl Run {
-    /// Items by small numbers; the last few are reports, or unknown.
+    /// Maps a small number to an item. The highest numbers are DSNs or unknown items.
     fn item(&self, n: usize) -> ItemId {
         if n < MESSAGES * 2 {
             return ItemId {
@@ -429,7 +431,7 @@ proptest! {
             apply(&mut rows, *index, facts);
         }
         prop_assert_eq!(&rows, &run.world.rows);
-        // Everything finished is forgotten in the end, wherever its id lies.
+        // Every dedupe record is eventually removed, whatever its ID.
         run.world.now += 2 * DEDUPE_MS;
         for _ in 0..40 {
             run.world.now += 1_000;
@@ -439,7 +441,7 @@ proptest! {
         prop_assert_eq!(run.world.rows.forgets().range(None, 9).len(), 0);
     }
 
-    /// Not even indexes and times that run back or over do harm.
+    /// Indexes and times that go backward or overflow must not cause a panic.
     #[test]
     fn absurd_indexes_and_times_are_survived(ops in vec((op(), any::<u64>(), any::<u64>()), 1..40)) {
         let mut run = Run { world: TestShard::new(), model: Model::default() };

@@ -1,4 +1,5 @@
-//! Batches of records: conditions, events and expiry. The simulator holds random batches against a model.
+//! Tests record batches: conditions, events and expiry. The simulator checks random batches against
+//! a model.
 
 use bytes::Bytes;
 use events::{Event, Kind};

@@ -1,4 +1,4 @@
-//! The scheduler: a property over everything that can happen to it (`property`), and what must not, by name.
+//! Scheduler tests: a property test over all operations (`property`) and named scenarios.
 
 mod counted;
 mod leader;
@@ -33,7 +33,7 @@ fn large_backlog_neither_fills_memory_nor_delays_others() {
     // One turn of the ring serves every destination.
     let picked: BTreeSet<ItemId> = leader.pick(session, small.len() + 1).into_iter().collect();
     assert!(small.is_subset(&picked));
-    // All of the big one goes out in time, in windows.
+    // All mail for the large destination is eventually sent, one window at a time.
     let mut delivered = 0;
     for _ in 0..1_000 {
         leader.commit();
@@ -50,7 +50,7 @@ fn large_backlog_neither_fills_memory_nor_delays_others() {
     assert_eq!(leader.scheduler.heads(), 0);
 }
 
-/// A host that does not answer, and large mail for it in every shard: the node's octets must not all become its own.
+/// Large mail for an unresponsive host, in every shard, must not use up a node's byte credit.
 #[test]
 fn unresponsive_host_leaves_byte_credit_for_others() {
     const TOTAL: u64 = SIZE * 20;
@@ -71,7 +71,8 @@ fn unresponsive_host_leaves_byte_credit_for_others() {
     );
     assert!(held > 1);
     assert_eq!(leader.pick_within(session, credit(held)), []);
-    // The others go on; what they took of the credit comes back, and changes nothing for the silent one.
+    // Other destinations proceed. Their returned credit does not raise the unresponsive host's
+    // share.
     for _ in 0..50 {
         let other = leader.append("other.example", "default", 0);
         assert_eq!(leader.pick_within(session, credit(held)), [other]);
@@ -81,7 +82,7 @@ fn unresponsive_host_leaves_byte_credit_for_others() {
         let grant = leader.leased().into_iter().find(|g| g.0 == other).unwrap();
         leader.settle(grant, None);
     }
-    // Once it answers, its mail goes too.
+    // Once the host responds, its mail is sent too.
     for _ in 0..100 {
         let Some(grant) = leader.leased().pop() else {
             break;
@@ -93,7 +94,7 @@ fn unresponsive_host_leaves_byte_credit_for_others() {
     assert_eq!((held, leader.scheduler.heads()), (0, 0));
 }
 
-/// Nothing waits for it, and yet the next message for it does not go out with its Append.
+/// Even with no backlog for the host, the next message gets no express grant.
 #[test]
 fn express_grants_respect_the_byte_share() {
     let mut leader = Leader::new(Limits::default());
@@ -125,7 +126,8 @@ fn express_grants_respect_the_byte_share() {
     assert!(scheduler.can_grant_on_append(session, &to, now, credit(SIZE * 20)));
 }
 
-/// The leader gave an Append up, and its edge sent it again. Both are applied, and only the second had a grant.
+/// The leader abandoned an Append and the edge resent it. Both are applied, and only the second had
+/// a grant.
 #[test]
 fn an_item_goes_on_waiting_when_a_second_append_had_reserved_it() {
     let mut leader = Leader::new(Limits::default());
@@ -184,7 +186,7 @@ fn a_deferred_item_is_picked_when_it_is_due_and_not_before() {
     let due = leader.now().plus(3_600_000);
     let grant = leader.leased()[0];
     leader.settle(grant, Some(due));
-    // In an otherwise idle shard nothing but its own wake-ups brings it out.
+    // In an idle shard, only the scheduler's own wake-ups release the item.
     let mut wakes = 0;
     while leader.pick(session, 1).is_empty() {
         assert!(leader.world.now < due.0, "due, and not picked");
@@ -198,7 +200,8 @@ fn a_deferred_item_is_picked_when_it_is_due_and_not_before() {
     assert_ne!(item.message, Ulid::nil());
 }
 
-/// A row's due time is never after its message's expiry, so of overdue mail the leader alone knows when it may go again.
+/// A row's due time is never after its message's expiry, so only the leader knows when overdue mail
+/// is next attempted.
 #[test]
 fn postponed_item_is_released_on_time_or_on_retry() {
     let mut leader = Leader::new(Limits::default());
@@ -213,7 +216,7 @@ fn postponed_item_is_released_on_time_or_on_retry() {
         leader.settle(grant, Some(now));
     }
     assert_eq!(leader.pick(session, 9), []);
-    // Also not when its row is read.
+    // Loading the row must not release the item either.
     leader.world.now += 1_000;
     leader.load();
     assert_eq!(leader.pick(session, 9), []);
@@ -245,7 +248,7 @@ fn admin_retry_clears_busy_on_all_nodes() {
         leader.scheduler.destination_pause(&to),
         Some((until, "421 later".into()))
     );
-    // One of them hears "later".
+    // One node reaches the host and gets a deferral.
     leader.scheduler.mark_reachable(nodes[1], &to);
     assert!(!leader.scheduler.is_unreached_by_all(&to));
     leader.scheduler.end_busy(&to);

@@ -44,7 +44,7 @@ fn scripts_match_actual_output() {
     }
 }
 
-/// The script, with what happens now.
+/// Runs a script and returns it with the actual output filled in.
 fn run(script: &str) -> String {
     let mut world = TestShard::new();
     let mut found = String::new();
@@ -84,7 +84,7 @@ fn duration(text: &str) -> u64 {
     number.parse::<u64>().expect("a number") * unit
 }
 
-/// `m1` and `r1` by number; reports lie apart.
+/// Parses a name such as `m1` or `r1` into an ID. DSNs (`r`) use a separate range.
 fn id(name: &str) -> Ulid {
     let number: u128 = name[1..].parse().expect("a number");
     ulid(
@@ -288,7 +288,7 @@ fn time(at: Timestamp) -> String {
     )
 }
 
-/// What an effect is to a reader; the table says the rest.
+/// Describes an effect for the script output. Returns `None` for effects that the output omits.
 fn describe(effect: &Effect) -> Option<String> {
     Some(match effect {
         Effect::Created { message } => format!("{} is created", name(*message)),

@@ -1,4 +1,4 @@
-//! Read-only questions: filters, pages, and what is still known of a finished message.
+//! Tests the read-only queries: filters, pagination and finished messages.
 
 use queue::view::{Filter, LIST_SCAN_ROWS_MAX, MessageDetails, StateName, list, show, summary};
 use queue::*;
@@ -118,7 +118,7 @@ fn the_null_path_and_letters_of_any_case_are_found() {
         "ß has no other case"
     );
     assert_eq!(found(recipient("GRÜßE@A.example")).len(), 1);
-    // The one that was looked for is shown, also where it is far behind.
+    // The matched recipient is shown first, even if it is late in the list.
     let listed = &found(recipient("R17@a.example"))[0].recipients;
     assert_eq!(
         (&*listed[0], &*listed[1]),
@@ -189,7 +189,7 @@ fn filters_by_arrival_and_expiry_time() {
     assert_eq!(found(arrived, expires), 1);
     assert_eq!(found(arrived - 1, expires), 0);
     assert_eq!(found(arrived, expires - 1), 0);
-    // Ids rise with time: what is far behind is not looked at.
+    // IDs increase with time, so much newer ones are not scanned.
     assert_eq!(found(arrived - 3_600_000, expires), 0);
 }
 

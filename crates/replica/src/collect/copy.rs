@@ -1,4 +1,4 @@
-//! One source: a walk through its records, and copies of those that live.
+//! Copies the live records out of one source segment.
 
 use std::io;
 
@@ -10,7 +10,7 @@ use wal::{LogReader, ReadError, RelocatedEntry, SegmentCursor, SegmentItem};
 use super::{BodyIndex, Collector, Move, MoveBatch, Step};
 use crate::state::StoreError;
 
-/// Records that one step looks at, at most: of a segment in which nothing lives all are passed over.
+/// Maximum records scanned per step. Bounds the work for a segment with no live data.
 const MAX_RECORDS_PER_STEP: usize = 16_384;
 
 /// A source that is being copied.
@@ -21,7 +21,7 @@ pub(super) struct Job {
     pub walk: SegmentCursor,
 }
 
-/// Why a step did not do its work.
+/// Error from a garbage collection step.
 #[derive(Debug, thiserror::Error)]
 pub enum CollectError {
     /// The disk failed while copies were written: the replica node stops for good.
@@ -33,7 +33,8 @@ pub enum CollectError {
 }
 
 impl Collector {
-    /// Copies what lives of the next records. `None`: the source is at its end.
+    /// Copies the live bodies among the next records. Returns `None` at the end of the source
+    /// segment.
     pub(super) fn copy_some(&mut self, job: &mut Job) -> Result<Option<Step>, CollectError> {
         let mut looked = 0;
         let mut bytes = 0;
@@ -53,7 +54,7 @@ impl Collector {
                     intact: true,
                 } => match index.locate(replica, at) {
                     Ok(Some(named)) if named == location => {
-                        // What cannot be read is looked at when the rest is moved.
+                        // Unreadable bodies are examined after the rest has been moved.
                         if let Ok(body) = read_verified_body(reader, location, replica, at) {
                             bytes += body.data.len();
                             bodies.push((location, body));
@@ -117,8 +118,8 @@ impl Collector {
     }
 }
 
-/// A body, with every check that there is: the record's own, the digest that a former copy took, and for a first copy
-/// the digest that the edge took.
+/// Reads a body and verifies the record checksum and a digest: the one stored by an earlier copy,
+/// or for a first copy the one computed by the edge node.
 ///
 /// # Errors
 /// As [`LogReader::read_entry`].
@@ -139,7 +140,8 @@ pub fn read_verified_body(
     }
 }
 
-/// Most bodies have one part, and its digest is known already.
+/// Returns whether `body` matches the digest. Most bodies have one part, whose digest is already
+/// computed.
 fn matches_digest(wanted: BodyDigest, body: &RelocatedEntry) -> bool {
     match wanted.head {
         None => wanted.content == body.digest,
@@ -147,13 +149,14 @@ fn matches_digest(wanted: BodyDigest, body: &RelocatedEntry) -> bool {
     }
 }
 
-/// The digest that the edge took of what is the data of the entry with this command: a whole body, or the head of one whose content
-/// came before. `None`: it brought no message.
+/// Returns the digest the edge node computed for this command's entry data: a whole body, or the
+/// head of a body whose content was appended earlier. Returns `None` if the entry carries no
+/// message.
 pub fn edge_digest(replica: u32, command: &[u8]) -> Option<BodyDigest> {
     if command.is_empty() || group_of(replica) == queue::control::CONTROL_GROUP {
         return None;
     }
-    // What cannot be understood is not for us to judge: it was applied long ago.
+    // Ignore undecodable commands: they were applied long ago.
     let facts = crate::wire::log::decode(command, crate::wire::log::STATE_MACHINE_VERSION);
     match facts.ok()?.command {
         queue::Command::Append(append) if append.facts.chunks == 0 => {
@@ -164,7 +167,7 @@ pub fn edge_digest(replica: u32, command: &[u8]) -> Option<BodyDigest> {
     }
 }
 
-/// Is `index` of `replica` still said to lie at `location`?
+/// Returns whether the body index still maps this entry of `replica` to `location`.
 pub(super) fn is_current_location(
     index: &dyn BodyIndex,
     replica: u32,

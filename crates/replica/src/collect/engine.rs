@@ -1,5 +1,6 @@
-//! The collector: chooses a source, copies, and waits for the state to say that the copies are what counts. Without
-//! threads or clock: `runtime::collect_thread` drives it, and so do the tests, with a crash after any operation.
+//! Segment garbage collector: picks a source segment, copies its live bodies and waits until the
+//! metadata durably points to the copies. It has no threads or clock. `runtime::collect_thread`
+//! drives it, as do tests that crash after any operation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use super::plan::copy_bytes;
 use super::{BodyIndex, CollectConfig, CollectionChoice, CorruptBody, MoveBatch, Planner};
 use crate::state::SegmentLiveData;
 
-/// Collects. One thread owns it.
+/// The log's garbage collector, owned by one thread.
 pub struct Collector {
     pub(super) config: CollectConfig,
     pub(super) segments: Segments,
@@ -23,56 +24,59 @@ pub struct Collector {
     pub(super) live: BTreeMap<u64, SegmentLiveData>,
     job: Option<Job>,
     examination: Option<Examination>,
-    /// Sources that gave all that could be read, with the number of their last moves.
+    /// Source segments whose readable bodies are all copied, with the sequence number of their last
+    /// moves.
     copied: BTreeMap<u64, u64>,
-    /// Segments to look at by their rows; with a generation: sources.
+    /// Segments to check against their metadata rows. Those with a generation are also being
+    /// collected.
     suspects: BTreeMap<u64, Option<u32>>,
-    /// Examined as a source once: what still lives in it then is damaged.
+    /// Source segments already examined once. Any body still live in them is corrupt.
     examined: BTreeSet<u64>,
-    /// Something in them is not what was written. Whatever it was, a start reads all segments of the log and refuses what it
-    /// cannot believe: so what lives in them goes elsewhere, however much that is, once the log itself needs them no longer.
+    /// Segments with corruption. Startup reads all log segments and fails on corruption, so their
+    /// live data is moved, regardless of cost, once the Raft log no longer needs them.
     corrupt_segments: BTreeSet<u64>,
     pub(super) number: u64,
-    /// Octets copied since the start.
+    /// Bytes copied since startup.
     pub copied_bytes: u64,
 }
 
-/// What a step did.
+/// Outcome of a garbage collection step.
 #[derive(Debug)]
 pub enum Step {
     /// There is nothing to do.
     Idle,
-    /// It went on, and there is nothing to tell.
+    /// Progress was made, with nothing for the caller to do.
     Worked {
-        /// Octets copied.
+        /// Bytes copied.
         bytes: u64,
     },
-    /// Copies are durable: the rows are to be moved.
+    /// Copies are durable, and the metadata rows must be updated to point to them.
     Moved(MoveBatch),
-    /// The same, but not for all that was to be copied: there was no room.
+    /// Like `PendingRelocations`, but space ran out before everything was copied.
     NoRoom(MoveBatch),
-    /// A segment was looked at by its rows.
+    /// A segment was checked against its metadata rows.
     Examined {
-        /// What could be read and was copied.
+        /// Bodies that were readable and were copied.
         moves: Option<MoveBatch>,
-        /// What could not.
+        /// Bodies that could not be read.
         damages: Vec<CorruptBody>,
     },
 }
 
-/// How the disk of the log is used, octets.
+/// Breakdown of the log's disk space, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpaceUsage {
-    /// In bodies that something refers to.
+    /// Bytes in referenced bodies.
     pub live: u64,
-    /// In segments, but not in such bodies.
+    /// All other bytes in segments.
     pub dead: u64,
     /// In segments that are being collected.
     pub collecting: u64,
 }
 
 impl Collector {
-    /// A collector of this log. `live`: what lives in each segment by the durable state.
+    /// Creates a collector for `log`. `live` is each segment's live data according to the durable
+    /// state.
     pub fn new(
         config: CollectConfig,
         log: &LogWriter,
@@ -100,10 +104,10 @@ impl Collector {
         }
     }
 
-    /// Does one step, of [`CollectConfig::step_bytes`] at most.
+    /// Runs one step, copying at most [`CollectConfig::step_bytes`].
     ///
     /// # Errors
-    /// [`CollectError`]: the replica node stops.
+    /// Returns a [`CollectError`], after which the replica node must stop.
     pub fn step(&mut self, now_ms: u64) -> Result<Step, CollectError> {
         if let Some(job) = self.job.take() {
             return self.continue_job(job, now_ms);
@@ -184,7 +188,8 @@ impl Collector {
         Ok(Step::Worked { bytes: 0 })
     }
 
-    /// The state is durable up to the moves of this number, and by it this is what lives.
+    /// Records that the state is durable up to moves `number`, and that `live` is the live data in
+    /// that state.
     pub fn on_durable(&mut self, number: u64, live: BTreeMap<u64, SegmentLiveData>, now_ms: u64) {
         self.live = live;
         self.settle_copied(number, now_ms);
@@ -213,8 +218,8 @@ impl Collector {
         }
     }
 
-    /// Something in this segment does not pass its checksum, or cannot be read: it is looked at whether a living body was
-    /// hit, and the segment is given back as soon as may be.
+    /// Flags a segment as corrupt or unreadable. Its live bodies are checked, and the segment is
+    /// freed as soon as possible.
     pub fn flag_corrupt(&mut self, segment: u64) {
         self.corrupt_segments.insert(segment);
         let segments = self.segments.list();
@@ -228,7 +233,7 @@ impl Collector {
         segment.sealed && segment.truncated && !self.planner.is_busy(segment.id)
     }
 
-    /// Makes a source of a segment in which something rots.
+    /// Starts collecting a corrupt segment, if one is eligible. Returns whether it did.
     fn evacuate_corrupt_segment(&mut self, segments: &[SegmentInfo]) -> bool {
         self.corrupt_segments
             .retain(|id| segments.iter().any(|segment| segment.id == *id));
@@ -239,7 +244,7 @@ impl Collector {
             return false;
         };
         self.corrupt_segments.remove(&segment.id);
-        // Where nothing lives it is given back without us.
+        // A segment without live data is freed without collection.
         if self
             .live
             .get(&segment.id)
@@ -253,7 +258,7 @@ impl Collector {
         true
     }
 
-    /// For metrics and people.
+    /// Returns statistics for metrics and status output.
     pub fn stats(&self, now_ms: u64) -> CollectorStats {
         let disk = self.segments.disk();
         let segments = self.segments.list();
@@ -292,14 +297,14 @@ impl Collector {
     }
 }
 
-/// What [`Collector::stats`] saw.
+/// Statistics returned by [`Collector::stats`].
 #[derive(Debug)]
 pub struct CollectorStats {
     /// The log's use of its disk.
     pub space: SpaceUsage,
-    /// Share of each generation's segments that lives.
+    /// Fraction of live data in each generation's segments.
     pub ratio: BTreeMap<u32, f64>,
-    /// Age of the oldest sealed segment that stays, by the reason, milliseconds.
+    /// Age in milliseconds of the oldest retained sealed segment, by retention reason.
     pub pinned: BTreeMap<&'static str, u64>,
     /// Segments in which a living body cannot be read.
     pub damaged_segments: usize,

@@ -1,7 +1,7 @@
-//! A second look at a segment: by the rows that name it, instead of by what can be read of it.
+//! Checks a segment using the metadata rows that point to it, rather than by scanning its records.
 //!
-//! It is slow, because there is no table of rows by segment, and therefore only done where something is wrong: bodies
-//! still live in a source after all that its records gave was moved, or the scrubber met damage.
+//! Rows are not indexed by segment, so this is slow. It runs only when bodies remain live in a
+//! source segment after all its readable records were moved, or when the scrubber found corruption.
 
 use wal::ReadError;
 
@@ -9,21 +9,21 @@ use super::copy::{CollectError, is_current_location, read_verified_body};
 use super::read::SEGMENT_MISSING;
 use super::{Collector, CorruptBody, Step};
 
-/// Rows that one step looks at.
+/// Maximum metadata rows scanned per step.
 const MAX_ROWS_PER_STEP: usize = 4_096;
 
-/// A segment that is looked at by its rows.
+/// Progress of checking one segment against its metadata rows.
 #[derive(Debug)]
 pub(super) struct Examination {
     pub segment: u64,
-    /// Copy what can be read: the segment is a source.
+    /// If set, the segment is being collected and readable bodies are copied to this generation.
     pub generation: Option<u32>,
     pub from: (u32, u64),
     pub damaged: usize,
 }
 
 impl Collector {
-    /// Looks at the next rows. `None`: all rows were looked at.
+    /// Checks the next batch of rows. Returns `None` when all rows are done.
     pub(super) fn examine_some(
         &mut self,
         it: &mut Examination,
@@ -50,7 +50,8 @@ impl Collector {
                         break;
                     }
                 }
-                // Recycled meanwhile, or moved: then the rows name another place by now.
+                // If the body was moved or its segment recycled meanwhile, the row now points
+                // elsewhere and this is not corruption.
                 Err(error)
                     if is_current_location(self.index.as_ref(), replica, index, location)? =>
                 {

@@ -1,30 +1,35 @@
-//! Collection: what lives on of segments that are mostly dead is copied, and the segments are given back.
+//! Log garbage collection: copies live bodies out of mostly dead segments and frees those segments.
 //!
-//! A segment of the log dies by itself when all its mail is delivered, which most mail is within seconds. What is parked
-//! for hours or days must not pin the segments that it happens to lie in: such bodies are copied into segments of the
-//! next generation, where everything is old. Raft's truncation is only logical, and waits for nobody who is parked.
+//! A log segment becomes dead once all its mail is delivered, which usually takes seconds. Mail
+//! that stays queued for hours or days must not pin its segment, so its bodies are copied to
+//! segments of the next generation, which hold only old data. Raft truncation is only logical and
+//! does not wait for queued mail.
 //!
-//! # The order that keeps promises
-//! 1. A segment is a source when the Raft log is done with it: its entries are at or below the durable applied index and
-//!    truncated in every group, and nobody writes into it.
-//! 2. Its living bodies are verified and copied into the open segment of the next generation, which is fsynced (its name
-//!    was fsynced before its first byte). The target is pinned: nothing seems to live in it yet.
-//! 3. The state thread, which applies the groups' entries, moves the rows (`GroupState::relocate`). A row that is gone
-//!    meanwhile stays gone: a settle in between must not be undone.
-//! 4. The rows are flushed and fsynced. Only then the target's pin goes, and the source, in which nothing lives any
-//!    more by the *durable* state, is released like any dead segment. (cockroach#114191: files removed before the
-//!    removal of what refers to them was durable.)
+//! # Crash-safe ordering
+//! 1. A segment can be a source once it is sealed and its entries are durably applied and truncated
+//!    in every group.
+//! 2. Its live bodies are verified and copied to the open segment of the next generation, which is
+//!    then fsynced (its name was fsynced before the first write). The target is pinned, because
+//!    nothing refers to it yet.
+//! 3. The state thread, which applies the groups' entries, updates the rows
+//!    (`GroupState::relocate`). Rows deleted in the meantime stay deleted, so a concurrent settle
+//!    is not undone.
+//! 4. The rows are flushed and fsynced. Only then is the target unpinned and the source, now dead
+//!    according to the *durable* state, released. (cockroach#114191: files were removed before the
+//!    removal of their references was durable.)
 //!
-//! So a crash at any instant leaves each living body in a segment that the durable state names; copies that nothing
-//! names are garbage in a segment that is given back at the next start, or collected with it.
+//! After a crash at any point, each live body is in a segment that the durable state refers to.
+//! Unreferenced copies are garbage, freed at the next startup or collected with their segment.
 //!
-//! # When the disk is full
-//! One spare segment belongs to the collector alone (`log::spare_permits`), and a job takes at most one and frees one. Copying
-//! goes on while mail is refused, without the wait that otherwise lets young segments die by themselves.
+//! # Full disk
+//! One spare segment is reserved for the collector (`log::spare_permits`), and each job takes at
+//! most one and frees one. Copying continues while mail is rejected, and skips the minimum segment
+//! age.
 //!
-//! # Damage
-//! A body that cannot be read stays where it is, is reported once an hour ([`CorruptBody`]), and keeps its segment; every
-//! other segment is collected as ever (BookKeeper#4596: one corrupt file stopped the collection for ever).
+//! # Corruption
+//! An unreadable body stays in place, keeps its segment alive and is reported once an hour
+//! ([`CorruptBody`]). Other segments are still collected (BookKeeper#4596: one corrupt file stopped
+//! collection permanently).
 
 mod copy;
 mod engine;
@@ -50,79 +55,82 @@ pub use scrub::Scrubber;
 use crate::state::SegmentLiveData;
 use wal::Location;
 
-/// A copy that is durable: the row that names `from` is to name `to`.
+/// A durable copy of a body. The row pointing to `from` must be updated to `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
-    /// Whose row, as the log calls the replica.
+    /// Log ID of the replica that owns the row.
     pub replica: u32,
     /// Raft index of the entry.
     pub index: u64,
-    /// Where its data lay when it was copied.
+    /// Original location of the data.
     pub from: Location,
-    /// Where the copy lies.
+    /// Location of the copy.
     pub to: Location,
 }
 
-/// Copies of one step.
+/// The body copies made in one collection step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MoveBatch {
-    /// Counts them; [`Collector::on_durable`] is told the last one of a flush.
+    /// Sequence number. [`Collector::on_durable`] receives the last one included in a flush.
     pub number: u64,
-    /// What to move.
+    /// The row updates to apply.
     pub moves: Vec<Move>,
-    /// What pins the segments that were copied to, until these moves are durable ([`wal::Segments::unpin`]).
+    /// Pin that protects the target segments until these moves are durable
+    /// ([`wal::Segments::unpin`]).
     pub pin: u64,
 }
 
-/// To the collector's thread.
+/// An event sent to the collector thread.
 pub enum CollectEvent {
     /// A flush of the state is durable.
     Durable {
-        /// Number of the last moves in it.
+        /// Sequence number of the last moves included in the flush.
         moves: u64,
-        /// What lives in each segment by it.
+        /// Live data per segment as of the flush.
         live: BTreeMap<u64, SegmentLiveData>,
     },
-    /// End.
+    /// Stops the thread.
     Stop,
 }
 
-/// A living body that this replica cannot read.
+/// A live body that this replica cannot read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CorruptBody {
-    /// Of which replica, as the log calls it.
+    /// Log ID of the replica.
     pub replica: u32,
     /// Raft index of its entry.
     pub index: u64,
-    /// Where it should lie.
+    /// Expected location of the body.
     pub location: Location,
-    /// What is wrong there.
+    /// Description of the error.
     pub reason: String,
 }
 
-/// Who is told of damage, from any thread; must not block.
+/// Callback for corrupt bodies. May be called from any thread and must not block.
 pub type OnDamage = Arc<dyn Fn(&CorruptBody) + Send + Sync>;
 
-/// What the collector may do.
+/// Garbage collector settings.
 #[derive(Clone, Debug)]
 pub struct CollectConfig {
-    /// Percent of a segment that may live in it for it to be collected. `None`: 25 while less than 60 % of the disk are
-    /// used, 50 above, 75 above 80 %.
+    /// A segment is collected when its live percentage is below this. `None` means 25 below 60%
+    /// disk usage, 50 from there, and 75 above 80%.
     pub threshold: Option<u8>,
-    /// A segment is left alone for so long after its end, milliseconds: most of what is in it will be gone by then.
+    /// Minimum time in milliseconds between sealing and collecting a segment. Most of its mail is
+    /// delivered by then.
     pub min_age_ms: u64,
-    /// Octets a second that are copied at most while the disk is not pressed.
+    /// Maximum copy rate in bytes per second, unless under disk pressure.
     pub rate: u64,
-    /// Octets of bodies that are copied at once, with one flush.
+    /// Body bytes copied per step, with one flush.
     pub step_bytes: usize,
 }
 
 impl CollectConfig {
-    /// Mail that a next hop takes at all is mostly gone within a minute.
+    /// Default minimum age. Most deliverable mail leaves within a minute.
     pub const MIN_AGE_MS: u64 = 60_000;
-    /// A third of what a slow disk writes: mail comes first. Above 80 % used there is no such limit.
+    /// Default copy rate: a third of a slow disk's write bandwidth, so that mail has priority. Not
+    /// enforced above 80% disk usage.
     pub const RATE: u64 = 32 << 20;
-    /// As for the log's own flushes: 1 to 4 MiB is where disks reach their bandwidth.
+    /// Default step size. Disks reach full bandwidth at 1 to 4 MiB per flush.
     pub const STEP_BYTES: usize = 2 << 20;
 }
 

@@ -1,21 +1,21 @@
-//! How fast something may go: octets a second, without bursts after a pause.
+//! Byte rate limiting, without bursts after idle periods.
 
 use std::time::Duration;
 
-/// Says when the next step may begin.
+/// Computes when the next step may start.
 #[derive(Debug, Default)]
 pub struct ByteThrottle {
     free_at_us: u64,
 }
 
 impl ByteThrottle {
-    /// `bytes` were done at `now_us`, and `rate` octets a second are allowed.
+    /// Records `bytes` of work at `now_us`, at an allowed `rate` in bytes per second.
     pub fn record(&mut self, bytes: u64, rate: u64, now_us: u64) {
         let takes = bytes.saturating_mul(1_000_000) / rate.max(1);
         self.free_at_us = self.free_at_us.max(now_us) + takes;
     }
 
-    /// Nothing before so long after `now_us`.
+    /// Delays the next step until at least `microseconds` after `now_us`.
     pub fn pause(&mut self, microseconds: u64, now_us: u64) {
         self.free_at_us = self.free_at_us.max(now_us + microseconds);
     }
@@ -25,7 +25,7 @@ impl ByteThrottle {
         Duration::from_micros(self.free_at_us.saturating_sub(now_us))
     }
 
-    /// What was done counts no longer.
+    /// Clears any pending delay.
     pub fn reset(&mut self) {
         self.free_at_us = 0;
     }

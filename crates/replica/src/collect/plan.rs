@@ -1,4 +1,4 @@
-//! Which segment is collected next, if any: by what lives in it, its age, and how full the disk is. Pure.
+//! Chooses the next segment to collect from its live data, its age and disk usage. Performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,35 +7,38 @@ use wal::{DiskUsage, SegmentInfo};
 use super::CollectConfig;
 use crate::state::SegmentLiveData;
 
-/// What is copied comes to the next generation, at most this one: each has an open segment of its own, and three sort
-/// mail into minutes, hours and days.
+/// Highest generation that copies are promoted to. Each generation has its own open segment, and
+/// three separate mail queued for minutes, hours and days.
 pub const GENERATION_MAX: u32 = 3;
 
-/// Octets that a copy costs beside the data: the record's header and the digest.
+/// Bytes per copy in addition to the data: the record header and the digest.
 pub const COPY_OVERHEAD: u64 = 64;
 
-/// Above this, percent, the disk is pressed.
+/// Disk usage percentage above which the disk is under pressure.
 pub const DISK_PRESSURE_PERCENT: u8 = 80;
 
-/// Above this, percent, the threshold is [`THRESHOLDS`]' second.
+/// Disk usage percentage from which the second of [`THRESHOLDS`] applies.
 const MODERATE_USAGE_PERCENT: u8 = 60;
 
-/// Percent of a segment that may live: below [`MODERATE_USAGE_PERCENT`], above, above [`DISK_PRESSURE_PERCENT`].
+/// Live percentage thresholds for disk usage below [`MODERATE_USAGE_PERCENT`], above it, and above
+/// [`DISK_PRESSURE_PERCENT`].
 const THRESHOLDS: [u8; 3] = [25, 50, 75];
 
-/// A pressed disk lets a segment rest for this part of the usual time: most mail leaves within two seconds.
+/// Under disk pressure the minimum age is divided by this. Most mail leaves within two seconds.
 const PRESSURE_AGE_DIVISOR: u64 = 30;
 
-/// Sources of which the moves are not durable: copying does not wait for each flush of the state.
+/// Maximum source segments whose moves are not yet durable. Lets copying run ahead of state
+/// flushes.
 const MAX_PENDING_SOURCES: usize = 8;
 
-/// After this a segment with a damaged body, or one that found no room, is tried again, milliseconds.
+/// Retry delay for a segment with a corrupt body, in milliseconds.
 const CORRUPT_RETRY_MS: u64 = 3_600_000;
 
-/// See [`CORRUPT_RETRY_MS`]: room comes back sooner.
+/// Retry delay after running out of space, in milliseconds. Shorter than [`CORRUPT_RETRY_MS`],
+/// because space returns sooner.
 const NO_SPACE_RETRY_MS: u64 = 1_000;
 
-/// Why a sealed segment stays; see [`Planner::pinned`].
+/// Reasons a sealed segment is retained. See [`Planner::pinned`].
 pub const RETENTION_REASONS: [&str; 6] = [
     "collecting",
     "damaged",
@@ -48,13 +51,13 @@ pub const RETENTION_REASONS: [&str; 6] = [
 /// A segment to collect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CollectionChoice {
-    /// From here,
+    /// ID of the segment to copy from.
     pub source: u64,
-    /// to the open segment of this generation.
+    /// Generation whose open segment receives the copies.
     pub generation: u32,
 }
 
-/// Chooses.
+/// Selects segments for garbage collection.
 #[derive(Debug)]
 pub struct Planner {
     config: CollectConfig,
@@ -62,13 +65,13 @@ pub struct Planner {
     /// When each sealed segment was first seen, milliseconds.
     sealed: BTreeMap<u64, u64>,
     busy: BTreeSet<u64>,
-    /// Not before these instants.
+    /// Earliest retry time of each postponed segment, in milliseconds.
     retry_at: BTreeMap<u64, u64>,
     damaged: BTreeSet<u64>,
 }
 
 impl Planner {
-    /// For segments of `capacity` octets.
+    /// Creates a planner for segments of `capacity` bytes.
     pub fn new(config: CollectConfig, capacity: u64) -> Planner {
         Planner {
             config,
@@ -119,7 +122,7 @@ impl Planner {
             .retain(|id, until| known.contains(id) && *until > now_ms);
     }
 
-    /// Why a segment is not to be collected, whatever lives in it.
+    /// Returns the reason a segment cannot be collected regardless of its live data, if any.
     fn reason(&self, now_ms: u64, segment: &SegmentInfo, disk: &DiskUsage) -> Option<&'static str> {
         let age = self
             .sealed
@@ -143,7 +146,7 @@ impl Planner {
         }
     }
 
-    /// Percent of a segment that may live.
+    /// Returns the live percentage below which a segment is collected.
     pub fn threshold(&self, disk: &DiskUsage) -> u8 {
         let [usual, half, pressed] = THRESHOLDS;
         self.config.threshold.unwrap_or(match disk.percent {
@@ -153,7 +156,8 @@ impl Planner {
         })
     }
 
-    /// Waiting for mail to leave by itself saves copies, but room is worth more when it is short.
+    /// Returns the minimum segment age. Waiting for delivery saves copies, but space matters more
+    /// when it is short.
     fn min_age(&self, disk: &DiskUsage) -> u64 {
         match disk.percent {
             _ if disk.full => 0,
@@ -164,38 +168,38 @@ impl Planner {
         }
     }
 
-    /// The choice was taken.
+    /// Marks a segment as being collected.
     pub fn mark_started(&mut self, source: u64) {
         self.busy.insert(source);
     }
 
-    /// Is it being collected?
+    /// Returns whether a segment is being collected.
     pub fn is_busy(&self, source: u64) -> bool {
         self.busy.contains(&source)
     }
 
-    /// Its moves are durable, or it was given up.
+    /// Records that a segment's moves are durable or its collection was abandoned.
     pub fn mark_finished(&mut self, source: u64) {
         self.busy.remove(&source);
     }
 
-    /// Something in it cannot be read.
+    /// Records that a segment has unreadable data, and postpones it.
     pub fn damaged(&mut self, source: u64, now_ms: u64) {
         self.damaged.insert(source);
         self.retry_at.insert(source, now_ms + CORRUPT_RETRY_MS);
     }
 
-    /// There was no room for what lives in it.
+    /// Postpones a segment because there was no space for its live data.
     pub fn no_room(&mut self, source: u64, now_ms: u64) {
         self.retry_at.insert(source, now_ms + NO_SPACE_RETRY_MS);
     }
 
-    /// Segments with damage.
+    /// Returns the number of corrupt segments.
     pub fn damaged_segments(&self) -> usize {
         self.damaged.len()
     }
 
-    /// Of the sealed segments that stay, the oldest's age by the reason, milliseconds.
+    /// Returns the age in milliseconds of the oldest retained sealed segment, by retention reason.
     pub fn pinned(
         &self,
         now_ms: u64,
@@ -216,7 +220,7 @@ impl Planner {
     }
 }
 
-/// Octets that copies of what lives would take.
+/// Returns the bytes needed to copy a segment's live data.
 pub fn copy_bytes(live: Option<SegmentLiveData>) -> u64 {
     live.map_or(0, |live| live.bytes + live.count * COPY_OVERHEAD)
 }

@@ -1,4 +1,4 @@
-//! Bodies for those who look up a place first and read later: the collector may have moved them in between.
+//! Reads bodies that the garbage collector may have moved since their location was looked up.
 
 use std::sync::{Arc, Weak};
 
@@ -7,20 +7,20 @@ use wal::{Location, LogReader, ReadError};
 
 use super::BodyIndex;
 
-/// A body that was not read.
+/// Error reading a body.
 #[derive(Debug, thiserror::Error)]
 #[error("{error}")]
 pub struct BodyReadError {
-    /// Where it was looked for last: by the durable state, when that names another place than was asked for.
+    /// The last location tried: the one in the durable state, if it differs from the requested one.
     pub location: Location,
-    /// Why.
+    /// The underlying error.
     #[source]
     pub error: ReadError,
 }
 
 impl BodyReadError {
-    /// The durable state names this place: a segment is given back only after that is no longer so. One that is not there
-    /// was not recycled, but lost.
+    /// Converts a recycled error into corruption. Segments that the durable state refers to are
+    /// never recycled, so this one was lost.
     fn into_damage(self) -> BodyReadError {
         let BodyReadError { location, error } = self;
         let error = match error {
@@ -35,7 +35,7 @@ impl BodyReadError {
     }
 }
 
-/// What is wrong with a place in a segment that is not there.
+/// Error message for a referenced segment whose file is missing.
 pub(super) const SEGMENT_MISSING: &str =
     "the segment's file is missing, and mail that lives lies in it";
 
@@ -43,12 +43,12 @@ pub(super) const SEGMENT_MISSING: &str =
 #[derive(Clone)]
 pub struct BodyReader {
     reader: LogReader,
-    /// Weak: a stream that still stands when the node closes must not keep the metadata open.
+    /// Weak, so that a stream still open at shutdown does not keep the metadata store open.
     index: Weak<dyn BodyIndex>,
 }
 
 impl BodyReader {
-    /// Over a log and what the durable state says of it.
+    /// Creates a reader from a log and its durable body index.
     pub fn new(reader: LogReader, index: &Arc<dyn BodyIndex>) -> BodyReader {
         BodyReader {
             reader,
@@ -56,12 +56,12 @@ impl BodyReader {
         }
     }
 
-    /// Reads `len` octets of an entry's data from `offset`. The record at `location` says whose it is; when it is another
-    /// one, the segment was recycled, and the durable state names the new place: a segment is given back only after
-    /// that is so.
+    /// Reads `len` bytes of an entry's data from `offset`. If that fails, retries at the location
+    /// in the durable state, which is always updated before a segment is recycled.
     ///
     /// # Errors
-    /// [`BodyReadError`]; but for [`ReadError::Recycled`] it is damage, and another replica has the body.
+    /// Returns [`BodyReadError`]. Anything but [`ReadError::Recycled`] means corruption, and the
+    /// body must come from another replica.
     pub fn read_data(
         &self,
         location: Location,
@@ -81,7 +81,8 @@ impl BodyReader {
         }
         let rows = self.index.upgrade();
         let now = rows.and_then(|rows| {
-            // The replica may be another one than the place is of: what it has is the same entry's.
+            // The location may be from an earlier replica of the group. The entry's data is the
+            // same.
             let replica = rows.replica_of(group)?;
             rows.locate(replica, index).ok().flatten()
         });

@@ -1,5 +1,5 @@
-//! The scrubber: reads all sealed segments, slowly, again and again, so that damage is found while other replicas still
-//! have what it hit.
+//! The scrubber: reads all sealed segments, slowly, again and again, so that damage is found while
+//! other replicas still have what it hit.
 
 use std::io;
 
@@ -7,39 +7,40 @@ use wal::{SegmentCursor, SegmentItem, Segments};
 
 use super::ByteThrottle;
 
-/// About 1 % of what a disk of a server reads, octets a second.
+/// Scrub rate in bytes per second: about 1% of a server disk's read bandwidth.
 pub const RATE: u64 = 2 << 20;
 
-/// A pass over everything shall take no longer, seconds; a store so large that [`RATE`] does not suffice is read faster.
+/// Maximum duration of a full pass in seconds. A store too large for that at [`RATE`] is read
+/// faster.
 const PASS_MAX_SECONDS: u64 = 14 * 86_400;
 
-/// A small store is not read again and again all day: a pass takes at least this long, seconds.
+/// Minimum duration of a full pass in seconds, so that a small store is not reread constantly.
 const PASS_MIN_SECONDS: u64 = 86_400;
 
-/// Octets that one step reads: a few milliseconds of a disk's time.
+/// Bytes read per step: a few milliseconds of disk time.
 pub const STEP_BYTES: u64 = 256 << 10;
 
 /// Pause when there is nothing to read, microseconds.
 const IDLE_US: u64 = 1_000_000;
 
-/// Where the scrubber is.
+/// State of the background checksum scrubber.
 #[derive(Debug, Default)]
 pub struct Scrubber {
     walk: Option<(u64, SegmentCursor)>,
     /// The last segment that was begun.
     last: Option<u64>,
-    /// Damage was met in the present segment.
+    /// Whether corruption was found in the current segment.
     suspicious: bool,
     pace: ByteThrottle,
-    /// Octets read since the start.
+    /// Bytes read since startup.
     pub read_bytes: u64,
     /// Passes ended since the start.
     pub passes: u64,
 }
 
 impl Scrubber {
-    /// Reads a little. Gives the segment in which something does not pass its checksum, or that the device does not give
-    /// back, at that segment's end: what was hit is for [`super::Collector::flag_corrupt`] to find out.
+    /// Reads the next chunk. On finishing a segment that is corrupt or unreadable, returns its ID.
+    /// [`super::Collector::flag_corrupt`] then determines which bodies are affected.
     pub fn step(&mut self, segments: &Segments, segment_bytes: u64, now_us: u64) -> Option<u64> {
         let sealed: Vec<u64> = segments
             .list()
@@ -54,13 +55,15 @@ impl Scrubber {
         let Some((id, mut walk)) = self.walk.take() else {
             let suspect = self.begin(segments, &sealed);
             if self.walk.is_none() {
-                // The end of a pass, or nothing is sealed: without a pause this would be a loop that never sleeps.
+                // The end of a pass, or nothing is sealed: without a pause this would be a loop
+                // that never sleeps.
                 self.pace.pause(IDLE_US, now_us);
             }
             return suspect;
         };
         if !sealed.contains(&id) {
-            // It was given back, and its file is another segment by now: a pass over a store takes a day.
+            // The segment was recycled during the pass, which takes a day, and its file now holds
+            // another segment.
             self.suspicious = false;
             return None;
         }
@@ -82,10 +85,10 @@ impl Scrubber {
             }
             !ended && left > 0
         });
-        // While it was read, too.
+        // The segment may also have been recycled during the read.
         let still_exists = segments.list().iter().any(|segment| segment.id == id);
         if let Err(error) = result {
-            // The rest of it is read by the rows that name it, one body at a time.
+            // The rest of the segment is checked through its metadata rows, one body at a time.
             log_unreadable(id, &error);
             (self.suspicious, ended) = (true, true);
         }
@@ -100,7 +103,7 @@ impl Scrubber {
         (suspicious && still_exists).then_some(id)
     }
 
-    /// The next segment; one that cannot even be opened is suspect.
+    /// Opens the next segment. Returns its ID if it cannot be opened.
     fn begin(&mut self, segments: &Segments, sealed: &[u64]) -> Option<u64> {
         let next = sealed
             .iter()

@@ -1,9 +1,9 @@
-//! What goes into a [`Group`](super::Group) and what comes out of it. All of it is values: no threads, no clock, no I/O.
+//! Inputs and outputs of a [`Group`](super::Group). All are plain values: no threads, clock or I/O.
 
 use std::ops::Range;
 
 use bytes::Bytes;
-/// A Raft message, for those that carry it: `wire` and simulation.
+/// A Raft message, re-exported for `wire` and the simulation.
 pub use raft::eraftpb::Message;
 
 use super::{Membership, SnapshotAction, SnapshotInput};
@@ -11,37 +11,45 @@ use wal::{EntryKind, Location, WriteTask};
 
 /// One tick of every group, milliseconds. All times of a group are counted in ticks.
 pub const TICK_MS: u64 = 50;
-/// Ticks without a leader after which a follower may campaign, drawn anew each time: 750 ms to 1.25 s. A leader is
-/// missed within a second, and a slow fsync is no reason for an election.
+/// Range of the randomized election timeout in ticks: 750 ms to 1.25 s. A lost leader is noticed in
+/// about a second, but a slow fsync does not trigger an election.
 pub const ELECTION_TICKS: Range<usize> = 15..25;
-/// Ticks between heartbeats: 100 ms. A queue node sends the newest of each group together, every 200 ms.
+/// Ticks between heartbeats: 100 ms. A queue node sends the newest of each group together, every
+/// 200 ms.
 pub const HEARTBEAT_TICKS: usize = 2;
 
-/// What one group may use. The defaults are those of a real node; simulation makes them small.
+/// Resource limits for one Raft group. The defaults are for production; the simulation uses smaller
+/// ones.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// Octets of entries in one message (at least one entry goes): a megabyte keeps a link busy and is soon resent.
+    /// Maximum bytes of entries per message (at least one entry is sent). One megabyte keeps a link
+    /// busy and is quick to resend.
     pub message_bytes: u64,
-    /// Appends on the way to one follower. Raft counts messages: with the above, 32 MiB a follower.
+    /// Maximum in-flight append messages per follower: 32 MiB with the default `message_bytes`.
     pub inflight_messages: usize,
-    /// Octets proposed and not yet handed out; beyond it proposals are Busy. A part of the node's 64 MiB at the door.
+    /// Maximum bytes proposed but not yet dispatched for apply; further proposals get
+    /// `UnresponsiveReviewer`. Part of the node's 64 MiB admission limit.
     pub uncommitted_bytes: u64,
-    /// Octets handed out at once: an apply batch.
+    /// Maximum bytes in one apply batch.
     pub committed_bytes_per_ready: u64,
-    /// Octets handed out and not applied, beyond which a leader answers Busy and a follower drops appends.
+    /// Maximum bytes dispatched but not yet applied. Beyond this a leader responds
+    /// `UnresponsiveReviewer` and a follower drops appends.
     pub unapplied_bytes: u64,
     /// Entries in one proposal to Raft.
     pub proposal_entries: usize,
-    /// Octets in one proposal to Raft (at least one entry goes).
+    /// Maximum bytes in one proposal to Raft (at least one entry is proposed).
     pub proposal_bytes: usize,
-    /// Ticks of silence after which a follower no longer holds up truncation, once the log's budget is used up: 10 min.
+    /// Ticks of silence after which a follower no longer holds up truncation, once the log's budget
+    /// is used up: 10 min.
     pub silent_ticks: u64,
-    /// Ticks after which a follower with a full disk that has not come forward no longer holds up truncation on a leader
-    /// whose disk is full too: 10 s, many flushes of the state.
+    /// Ticks after which a stalled follower with a full disk stops blocking truncation on a leader
+    /// whose disk is also full. The default of 10 s spans many state flushes.
     pub stuck_ticks: u64,
-    /// Entries that a learner may lack to count as caught up: what is under way at some thousand entries a second.
+    /// Maximum lag in entries for a learner to count as caught up: roughly the entries in flight at
+    /// a few thousand per second.
     pub caught_up_entries: u64,
-    /// Ticks for which the disk may owe us the oldest write before the replica stops, unless it is full: 30 s.
+    /// Ticks a write may stay pending before the replica aborts, unless the disk is full. Defaults
+    /// to 30 s.
     pub hung_disk_ticks: u64,
 }
 
@@ -63,13 +71,13 @@ impl Default for Limits {
     }
 }
 
-/// What a group is made with.
+/// Configuration of one replica of a Raft group.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
-    /// Its number: 0 is control, shard s is s + 1.
+    /// Group number: 0 is the control group, and shard s is s + 1.
     pub group: u32,
-    /// What its entries are called in the log ([`WriteTask::group`]): another number for each replica that a node ever
-    /// had of the group.
+    /// ID of this replica's entries in the log ([`WriteTask::group`]). Each successive replica of
+    /// the group on a node gets a new one.
     pub log_group: u32,
     /// Raft peer id of this replica.
     pub peer_id: u64,
@@ -79,15 +87,16 @@ pub struct GroupConfig {
     pub election_ticks: Range<usize>,
     /// See [`HEARTBEAT_TICKS`].
     pub heartbeat_ticks: usize,
-    /// Bounds.
+    /// Resource limits.
     pub limits: Limits,
-    /// Whether an entry with data brings mail, by its context. What a leader knows of its proposals a follower must see from
-    /// the entry: a settle with a report has data too, and must get into a full disk's reserved segments.
+    /// Returns whether an entry with data carries new mail, given its context. Followers need this
+    /// to recognize urgent entries: a settle with a DSN also has data, and must be able to use a
+    /// full disk's reserved segments.
     pub carries_mail: fn(&[u8]) -> bool,
 }
 
 impl GroupConfig {
-    /// A group of a real node.
+    /// Creates a config with production defaults.
     pub fn new(group: u32, peer_id: u64, members: Membership) -> GroupConfig {
         GroupConfig {
             group,
@@ -105,19 +114,19 @@ impl GroupConfig {
 /// Why a group cannot start from what its disk holds.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The log ends before what is known to be there.
+    /// The log ends before an entry that is known to have been written.
     #[error(
         "group {group}: the log ends at entry {last}, but {what} says {known}: acknowledged entries are missing. \
          Do not start this replica again; give its node a new id"
     )]
     LogTooShort {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// Last entry in the log.
         last: u64,
-        /// What knows better.
+        /// The source of the higher index.
         what: &'static str,
-        /// What it knows.
+        /// The index recorded by that source.
         known: u64,
     },
     /// The state store is older than what the log still holds.
@@ -126,7 +135,7 @@ pub enum StartError {
          replica again; give its node a new id"
     )]
     StateTooOld {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// Applied index of the state store.
         applied: u64,
@@ -136,9 +145,9 @@ pub enum StartError {
     /// raft-rs refused the configuration.
     #[error("group {group}: {source}")]
     Raft {
-        /// Which group.
+        /// Raft group number.
         group: u32,
-        /// Why.
+        /// The underlying error.
         source: raft::Error,
     },
 }
@@ -152,10 +161,10 @@ pub enum Ack {
     Apply,
 }
 
-/// An entry that somebody wants in the log.
+/// A request to append an entry to the log.
 #[derive(Clone, Debug)]
 pub struct Proposal {
-    /// The driver's name for it; it comes back exactly once, in Committed, Unknown or Refused.
+    /// Caller-chosen ID, returned exactly once in a `Committed`, `Unknown` or `Refused` action.
     pub ticket: u64,
     /// The command.
     pub context: Bytes,
@@ -163,16 +172,17 @@ pub struct Proposal {
     pub data: Bytes,
     /// When it is answered.
     pub ack: Ack,
-    /// It settles, grants or keeps lease sessions: it may use the log's reserve (see [`WriteTask::urgent`]).
+    /// Whether the entry settles items, grants leases or maintains lease sessions, and so may use
+    /// the log's reserve (see [`WriteTask::urgent`]).
     pub urgent: bool,
 }
 
-/// What happens to a group.
+/// An input event for a Raft group.
 #[derive(Debug)]
 pub enum Input {
     /// [`TICK_MS`] passed. At most one a wake-up after a pause.
     Tick,
-    /// A message came from another replica. What must not come from the network is dropped.
+    /// A message from another replica. Local-only message types are dropped.
     Step(Message),
     /// Entries to append, in this order.
     Propose(Vec<Proposal>),
@@ -183,44 +193,46 @@ pub enum Input {
         /// Where its entries lie: (index, location).
         locations: Vec<(u64, Location)>,
     },
-    /// The state machine holds everything up to here.
+    /// The state machine has applied all entries up to this index.
     Applied {
         /// Raft index.
         index: u64,
     },
     /// The answer to [`Action::Fetch`]; empty if it cannot be read (Raft asks again by itself).
     Fetched {
-        /// [`Action::Fetch`]'s.
+        /// ID from the [`Action::Fetch`].
         id: u64,
         /// (index, context, data), in order.
         entries: Vec<(u64, Bytes, Bytes)>,
     },
     /// The log collector moved entries: (index, old place, new place).
     Relocated(Vec<(u64, Location, Location)>),
-    /// Give the leadership away.
+    /// Transfers leadership.
     TransferLeader {
-        /// Peer id; `None`: the follower that is furthest.
+        /// Target peer ID, or `None` for the most up-to-date follower.
         to: Option<u64>,
     },
-    /// Who the members shall be.
+    /// Sets the desired membership.
     Plan(super::Plan),
-    /// A replica's disk is full (a follower is spared appends while the others can do without it), or is not any more.
+    /// A replica's disk became full or has space again. A full follower receives no appends while
+    /// the others form a majority.
     PeerFull {
-        /// Peer id; this one's too.
+        /// Peer ID, possibly this replica's own.
         peer: u64,
-        /// Full, or not any more.
+        /// Whether the disk is full.
         full: bool,
     },
-    /// The driver needs nothing of the log up to here any more: it is durably applied.
+    /// The log is durably applied up to this index and may be truncated.
     Truncate {
         /// Raft index.
         upto: u64,
-        /// The log's disk budget is used up: silent followers no longer count.
+        /// Whether the log exceeds its disk budget, so that unresponsive followers no longer block
+        /// truncation.
         over_budget: bool,
     },
-    /// What became of a snapshot, going out or coming in.
+    /// Progress of an outgoing or incoming snapshot.
     Snapshot(SnapshotInput),
-    /// The end: whoever waits gets Unknown; nothing comes out afterwards.
+    /// Stops the group. Pending proposals get `Unknown`, and no further actions follow.
     Stop,
 }
 
@@ -233,28 +245,29 @@ pub struct Committed {
     pub term: u64,
     /// A command or a change of membership.
     pub kind: EntryKind,
-    /// The command; `None`: no longer cached, read it at `location`. Empty: the no-op of a new leader.
+    /// The command; `None`: no longer cached, read it at `location`. Empty: the no-op of a new
+    /// leader.
     pub context: Option<Bytes>,
     /// The body, while it is cached.
     pub data: Option<Bytes>,
-    /// Octets of the body.
+    /// Length of the body in bytes.
     pub data_len: u32,
-    /// Where the entry lies.
+    /// Location of the entry in the log.
     pub location: Option<Location>,
 }
 
-/// What a replica is in its group.
+/// A replica's Raft role.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Role {
-    /// It takes proposals.
+    /// Accepts proposals.
     Leader,
-    /// It follows, votes if it is a voter, or is a learner.
+    /// Follows the leader, as a voter or a learner.
     Follower,
-    /// It asks for votes, or whether it would get them.
+    /// Campaigning, in the pre-vote or vote phase.
     Candidate,
 }
 
-/// Why a proposal was not taken. Nothing was written.
+/// Reason a proposal was rejected. Nothing was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ProposalRejection {
     /// Another replica leads.
@@ -262,24 +275,24 @@ pub enum ProposalRejection {
         /// Its peer id, when known.
         leader: Option<u64>,
     },
-    /// Too much is on its way already.
+    /// Too much data is already in flight.
     Busy,
 }
 
-/// Why a replica must stop for good.
+/// Reason a replica must stop permanently.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum AbortReason {
-    /// The leader knows that we acknowledged what our log does not hold.
+    /// The leader has an acknowledgement from this replica for entries missing from its log.
     #[error(
         "group {group}: the leader says that this replica holds entry {known}, but its log ends at {last}: acknowledged \
          entries were lost. Replace this node's id"
     )]
     LostEntries {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// Our last entry.
         last: u64,
-        /// What the leader knows of us.
+        /// Index that the leader says this replica holds.
         known: u64,
     },
     /// The disk did not answer for [`Limits::hung_disk_ticks`].
@@ -287,11 +300,11 @@ pub enum AbortReason {
         "group {group}: the disk owes this replica write {number} for {ticks} ticks of 50 ms. Check the device"
     )]
     DiskHung {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// Number of the write.
         number: u64,
-        /// How long.
+        /// How long the write has been pending, in ticks.
         ticks: u64,
     },
     /// A committed change of membership cannot be read or used.
@@ -299,7 +312,7 @@ pub enum AbortReason {
         "group {group}: the change of membership at entry {index} cannot be applied; this is a bug"
     )]
     BadConfChange {
-        /// Which group.
+        /// Raft group number.
         group: u32,
         /// Raft index.
         index: u64,
@@ -313,18 +326,18 @@ pub struct FetchEntry {
     pub index: u64,
     /// Raft term.
     pub term: u64,
-    /// Where it lies.
+    /// Location of the entry in the log.
     pub location: Location,
 }
 
-/// What a group wants done, in this order.
+/// An action for the driver to perform. Actions must be performed in order.
 #[derive(Debug)]
 pub enum Action {
-    /// To other replicas, each by its `to`. See [`is_bulk`].
+    /// Send each message to the replica in its `to` field. See [`is_bulk`].
     Send(Vec<Message>),
-    /// To the log; then [`Input::Persisted`]. In order of numbers.
+    /// Write to the log in task number order, then report [`Input::Persisted`].
     Write(WriteTask),
-    /// To the state machine, in order; then [`Input::Applied`].
+    /// Apply the entries to the state machine in order, then report [`Input::Applied`].
     Apply(Vec<Committed>),
     /// A proposal is committed. Comes before the [`Action::Apply`] that holds its index.
     Committed {
@@ -335,41 +348,42 @@ pub enum Action {
         /// [`Ack::Apply`]: answer when this index is applied.
         ack: Ack,
     },
-    /// A proposal may or may not be committed one day.
+    /// The outcome of a proposal is unknown; it may still be committed.
     Unknown {
         /// [`Proposal::ticket`].
         ticket: u64,
     },
-    /// A proposal was not taken.
+    /// A proposal was rejected.
     Refused {
         /// [`Proposal::ticket`].
         ticket: u64,
-        /// Why.
+        /// Reason for the rejection.
         reason: ProposalRejection,
     },
     /// Role, term or leader changed.
     Role {
-        /// What this replica is now.
+        /// The replica's new role.
         role: Role,
         /// Raft term.
         term: u64,
         /// Peer id of the leader, when known.
         leader: Option<u64>,
-        /// A leader's first entry: when it is applied, everything acknowledged before is.
+        /// Index of a leader's first entry. Once it is applied, so is everything acknowledged
+        /// earlier.
         noop: Option<u64>,
     },
     /// A lagging follower needs old entries; read them, then [`Input::Fetched`].
     Fetch {
-        /// To give back.
+        /// ID to return with the result.
         id: u64,
-        /// What to read, one after another.
+        /// Consecutive entries to read.
         entries: Vec<FetchEntry>,
     },
     /// The members changed with this entry: to be persisted together with its applied index.
     ConfChanged {
         /// Raft index.
         index: u64,
-        /// From now on.
+        /// The new membership.
         members: Membership,
     },
     /// The log before this entry is not needed any more.
@@ -381,42 +395,42 @@ pub enum Action {
     Snapshot(SnapshotAction),
     /// This replica must stop; nothing comes after it.
     Abort {
-        /// Why.
+        /// Reason for stopping.
         reason: AbortReason,
     },
 }
 
-/// What Admin sees of one other replica; only a leader knows.
+/// Replication status of a peer, for the admin API. Known only to the leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PeerStatus {
     /// Peer id.
     pub peer: u64,
-    /// Last entry that it has durably.
+    /// Last index persisted by the peer.
     pub matched: u64,
-    /// Next entry that it is sent.
+    /// Next index to send to the peer.
     pub next: u64,
     /// `probe`, `replicate`, `snapshot`.
     pub state: &'static str,
-    /// It does not vote.
+    /// Whether the peer is a learner.
     pub learner: bool,
-    /// Ticks since it was heard of.
+    /// Ticks since the last message from the peer.
     pub silent_ticks: u64,
-    /// The log no longer holds, or will not keep, what it lacks.
+    /// Whether the peer needs entries that are, or will be, truncated.
     pub needs_snapshot: bool,
-    /// The snapshot that is on its way to it.
+    /// ID of the snapshot being sent to the peer.
     pub snapshot: Option<u64>,
-    /// Its disk is full.
+    /// Whether the peer's disk is full.
     pub full: bool,
 }
 
-/// What Admin sees of a group.
+/// Status of a Raft group, for the admin API.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GroupStatus {
-    /// Which.
+    /// Raft group number.
     pub group: u32,
-    /// This replica.
+    /// Peer ID of this replica.
     pub peer: u64,
-    /// What it is.
+    /// This replica's role.
     pub role: Role,
     /// Raft term.
     pub term: u64,
@@ -432,9 +446,9 @@ pub struct GroupStatus {
     pub committed: u64,
     /// Last entry that is applied.
     pub applied: u64,
-    /// Octets handed out and not applied.
+    /// Bytes dispatched to the state machine but not yet applied.
     pub unapplied_bytes: u64,
-    /// The disk is late by more than two election timeouts.
+    /// Whether a write has been pending for two election timeouts or longer.
     pub disk_stalled: bool,
     /// The members.
     pub members: Membership,
@@ -442,7 +456,8 @@ pub struct GroupStatus {
     pub peers: Vec<PeerStatus>,
 }
 
-/// Whether a message goes by the connection for entries; heartbeats, votes and responses never wait behind those.
+/// Returns whether a message uses the bulk connection. Heartbeats, votes and responses never queue
+/// behind bulk messages.
 pub fn is_bulk(message: &Message) -> bool {
     use raft::eraftpb::MessageType::{MsgAppend, MsgSnapshot};
     matches!(message.get_msg_type(), MsgAppend | MsgSnapshot)

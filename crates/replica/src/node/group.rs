@@ -1,4 +1,4 @@
-//! The group itself: what it keeps, how it starts, and what each input does.
+//! The `Group` type: its state, construction and input handling.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -11,7 +11,8 @@ use super::{AbortReason, Ack, Action, GroupConfig, Input, Membership, Role, Star
 use crate::storage::{GroupLog, hard_state_from_log};
 use crate::trace;
 
-/// Applied entries that stay cached: a new leader seldom finds a follower further behind, and then reads them from disk.
+/// Number of applied entries kept in the cache. A follower is rarely further behind a new leader;
+/// if it is, entries are read from disk.
 const CACHED_APPLIED_ENTRIES: u64 = 32;
 
 /// A proposal that is not committed yet.
@@ -27,15 +28,16 @@ pub(super) struct Waiter {
 #[derive(Debug)]
 pub(super) struct Unpersisted {
     pub(super) number: u64,
-    /// The last of the Readys without a write behind this one: persisted when this one is.
+    /// Number of the last following `Ready` without a write. It counts as persisted together with
+    /// this one.
     pub(super) last: u64,
-    /// What may leave when it is durable.
+    /// Messages to send once the write is durable.
     pub(super) messages: Vec<Message>,
     /// [`Group::ticks`] when it was submitted.
     pub(super) since: u64,
 }
 
-/// What was last told of role, term and leader.
+/// The last reported role, term and leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct RoleState {
     pub(super) role: Role,
@@ -51,31 +53,31 @@ pub struct Group {
     /// Proposals by index.
     pub(super) waiters: BTreeMap<u64, Waiter>,
     pub(super) unpersisted: VecDeque<Unpersisted>,
-    /// The last Ready with a new term or vote that is not durable; 0: there is none.
+    /// Number of the last `Ready` whose new term or vote is not yet durable, or 0.
     pub(super) unsynced_vote: u64,
-    /// What a leader must not send before that one is durable.
+    /// Leader messages held back until `unsynced_vote` is durable.
     pub(super) held_messages: Vec<Message>,
-    /// A commit index that waits for any later write; nobody waits for it.
+    /// A commit index update to piggyback on the next write. Nothing waits for it.
     pub(super) deferred_commit: Option<HardState>,
     pub(super) role_state: RoleState,
     /// This leader's first entry.
     pub(super) noop: Option<u64>,
     pub(super) ticks: u64,
-    /// Handed out to be applied, up to here.
+    /// Last index dispatched to the state machine.
     pub(super) dispatched_index: u64,
-    /// (index, octets) of what is handed out and not applied, oldest first.
+    /// (index, bytes) of entries dispatched but not yet applied, oldest first.
     pub(super) unapplied: VecDeque<(u64, u64)>,
     pub(super) unapplied_bytes: u64,
-    /// Tick at which each peer was last heard of.
+    /// Tick of the last message from each peer.
     pub(super) last_heard: BTreeMap<u64, u64>,
-    /// Tick at which a leader of this replica's term last spoke to it.
+    /// Tick of the last message from a current leader.
     pub(super) last_leader_contact: Option<u64>,
     pub(super) needs_snapshot: BTreeSet<u64>,
-    /// Every member that counts has everything up to here, durably.
+    /// Index persisted by every member that the log waits for. Truncation does not pass it.
     pub(super) truncation_floor: u64,
-    /// Peers with a full disk; this one too.
+    /// Peers with a full disk, possibly including this one.
     pub(super) full: BTreeSet<u64>,
-    /// What each peer last acknowledged, and the tick at which that was seen first.
+    /// Each peer's matched index and the tick at which it was first seen.
     pub(super) last_progress: BTreeMap<u64, (u64, u64)>,
     pub(super) fetches: BTreeMap<u64, PendingFetch>,
     pub(super) next_fetch: u64,
@@ -93,15 +95,15 @@ pub struct Group {
 #[derive(Debug)]
 pub(super) struct PendingFetch {
     pub(super) low: u64,
-    /// (index, term, location) that were asked for.
+    /// (index, term, location) of the requested entries.
     pub(super) entries: Vec<(u64, u64, Location)>,
-    /// Whom Raft wanted them for.
+    /// The raft-rs contexts waiting for these entries.
     pub(super) contexts: Vec<GetEntriesContext>,
 }
 
 impl Group {
-    /// A replica that continues from what its disk holds: the log, the hard state of the log, and the applied index
-    /// of the state store (which is never ahead of the log).
+    /// Restores a replica from its log, its hard state and the state store's applied index, which
+    /// must not be ahead of the log.
     pub fn new(
         config: GroupConfig,
         mut log: GroupLog,
@@ -129,7 +131,7 @@ impl Group {
                 first: log.first(),
             });
         }
-        // What is applied was committed, though the commit index may have waited for a later write.
+        // Applied entries are committed, even if the commit index was not yet persisted.
         let commit = hard_state.commit.max(applied);
         log.set_hard_state(hard_state_from_log(&HardState {
             commit,
@@ -179,7 +181,7 @@ impl Group {
         })
     }
 
-    /// Takes what happened. Several inputs may come before one [`Group::drain`]: they share writes and messages.
+    /// Handles an input. Inputs handled before one [`Group::drain`] share writes and messages.
     pub fn handle(&mut self, input: Input) {
         if self.stopped {
             return;
@@ -205,7 +207,7 @@ impl Group {
         }
     }
 
-    /// What is to be done now, in this order.
+    /// Returns the pending actions, to be performed in order.
     pub fn drain(&mut self) -> Vec<Action> {
         self.process_readies();
         std::mem::take(&mut self.actions)
@@ -216,18 +218,19 @@ impl Group {
         self.raw.store().cached(index)
     }
 
-    /// Where an entry of the log lies, once it is durable.
+    /// Returns an entry's location in the log, once it is durable.
     pub fn location(&self, index: u64) -> Option<Location> {
         self.raw.store().location(index)
     }
 
-    /// Where a committed entry of the log lies: what every replica has alike.
+    /// Returns an entry's location only if it is committed, and therefore identical on every
+    /// replica.
     pub fn committed_location(&self, index: u64) -> Option<Location> {
         let committed = self.raw.raft.raft_log.committed;
         self.location(index).filter(|_| index <= committed)
     }
 
-    /// Index and term of the last entry that is gone from the log.
+    /// Returns the index and term of the last truncated entry.
     pub fn truncated(&self) -> (u64, u64) {
         let log = self.raw.store();
         let index = log.first() - 1;
@@ -244,12 +247,12 @@ impl Group {
         self.config.log_group
     }
 
-    /// Who the members are.
+    /// Returns the current membership.
     pub fn members(&self) -> &Membership {
         &self.members
     }
 
-    /// What this replica is now.
+    /// Returns this replica's role.
     pub fn role(&self) -> Role {
         self.role_state.role
     }
@@ -264,8 +267,8 @@ impl Group {
         self.raw.raft.term
     }
 
-    /// It leads, or a leader spoke to it within two election timeouts: a leader speaks to members only, so whatever else
-    /// is said, somebody counts on this replica.
+    /// Returns whether this replica leads, or heard from a leader within two election timeouts.
+    /// Leaders contact only members, so such a replica is still relied on.
     pub fn is_needed(&self) -> bool {
         let lately = 2 * self.config.election_ticks.end as u64;
         self.is_leader()
@@ -285,14 +288,14 @@ impl Group {
             return;
         }
         match message.get_msg_type() {
-            // Raft would take these from anybody; they are ours to make. Nothing reads by ReadIndex, and a snapshot
-            // comes only when it is staged (see SnapshotInput::Staged).
+            // raft-rs would accept these from any peer, but they must originate locally. ReadIndex
+            // is unused, and snapshots arrive only through `SnapshotInput::Staged`.
             MsgHup | MsgBeat | MsgPropose | MsgUnreachable | MsgSnapStatus | MsgCheckQuorum
             | MsgTransferLeader | MsgReadIndex | MsgReadIndexResp | MsgSnapshot => return,
             MsgAppend if self.unapplied_bytes > self.config.limits.unapplied_bytes => return,
             // Raft sends it again.
             MsgAppend if !message.entries.is_empty() && self.raw.store().is_exhausted() => return,
-            // What waits for room cannot be overtaken: more of it would only fill the memory.
+            // Writes are already waiting for disk space, so more appends would only fill memory.
             MsgAppend if self.disk_stalled() && self.full.contains(&self.config.peer_id) => return,
             // A replica whose disk does not answer must not lead.
             MsgTimeoutNow if self.disk_stalled() || self.is_installing() => return,
@@ -311,7 +314,7 @@ impl Group {
         if leads && message.term >= self.raw.raft.term {
             self.last_leader_contact = Some(self.ticks);
         }
-        // Stale and foreign messages are refused here; whoever sent them will notice by himself.
+        // raft-rs rejects stale messages and unknown peers. The sender needs no response.
         let _ = self.raw.step(message);
         if self.is_leader() {
             self.never_send_below_match(from);
@@ -330,7 +333,8 @@ impl Group {
             self.unapplied.pop_front();
         }
         self.raw.advance_apply_to(index);
-        // Memory that is used again soon is still in the processor's cache, and is not given back to the system in between.
+        // Evict early: memory reused soon is still in the CPU cache and is not returned to the OS
+        // in between.
         let peers = self.raw.raft.prs().iter().filter(|_| self.is_leader());
         let used = peers.fold(index, |least, (_, peer)| least.min(peer.matched));
         self.raw
@@ -344,7 +348,7 @@ impl Group {
         };
         let log = self.raw.mut_store();
         for (index, context, data) in entries {
-            // Entries that were replaced while they were being read are other entries now.
+            // Skip entries that were overwritten during the read.
             let requested = fetching.entries.iter().find(|entry| entry.0 == index);
             if requested.is_some_and(|requested| log.term_of(index) == Some(requested.1)) {
                 log.add_fetched(index, context, data);
@@ -354,13 +358,13 @@ impl Group {
             for context in fetching.contexts {
                 self.raw.on_entries_fetched(context);
             }
-            // Asked for again by what Raft just did: those follow.
+            // The calls above may have requested more entries.
             self.collect_fetches();
             self.raw.mut_store().clear_fetched();
         }
     }
 
-    /// Leaves nobody waiting, and does nothing more.
+    /// Fails all pending proposals and stops the group.
     fn stop(&mut self) {
         self.fail_waiters();
         self.drop_snapshots(|_| true);
@@ -401,7 +405,8 @@ fn raft_config(config: &GroupConfig, applied: u64) -> Config {
         max_inflight_msgs: limits.inflight_messages,
         max_uncommitted_size: limits.uncommitted_bytes,
         max_committed_size_per_ready: limits.committed_bytes_per_ready,
-        // Batching has no bound of octets; followers serve no reads, so the commit index can ride along.
+        // Append batching has no byte limit, so it is off. Followers serve no reads, so the commit
+        // index can piggyback on other messages.
         batch_append: false,
         skip_bcast_commit: true,
         priority: 0,
@@ -409,7 +414,8 @@ fn raft_config(config: &GroupConfig, applied: u64) -> Config {
     }
 }
 
-/// Whether term or vote differ: these must be durable before anything that follows from them leaves.
+/// Returns whether the term or vote changed. Both must be durable before dependent messages are
+/// sent.
 pub(super) fn term_or_vote_changed(old: &RaftHardState, new: &RaftHardState) -> bool {
     (old.term, old.vote) != (new.term, new.vote)
 }

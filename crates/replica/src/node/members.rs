@@ -1,4 +1,4 @@
-//! What a group knows of its other replicas: who lags, what of the log they still need, and how to help them.
+//! Peer tracking: replication lag, the log entries peers still need, and catch-up reads.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +10,14 @@ use super::planted::Mutation;
 use super::{Action, FetchEntry, Group, GroupStatus, PeerStatus};
 use crate::storage::FetchRequest;
 
-/// Reads under way for lagging followers of one group: each is a message long, so this bounds the memory.
+/// Maximum concurrent log reads for a group's lagging followers. Each is one message in size, so
+/// this bounds memory.
 const FETCHES_MAX: usize = 4;
-/// Whom one read may be for. More could only be repetitions: a group has fewer replicas.
+/// Maximum waiters per read. A group has fewer replicas, so more would be duplicates.
 const FETCH_CONTEXTS_MAX: usize = 16;
 
 impl Group {
-    /// A new leader knows nothing of the others yet: their silence begins now.
+    /// Resets peer tracking for a new leader, counting each peer's silence from now.
     pub(super) fn init_leader_state(&mut self) {
         let peers: Vec<u64> = self.raw.raft.prs().iter().map(|(&peer, _)| peer).collect();
         for peer in peers {
@@ -28,7 +29,8 @@ impl Group {
         self.pace_full_peers();
     }
 
-    /// The members changed: the silence of a new one begins now, and nothing is remembered of one that left.
+    /// Updates peer tracking after a membership change: starts tracking new members and forgets
+    /// removed ones.
     pub(super) fn sync_peer_tracking(&mut self) {
         let peers: BTreeSet<u64> = self.raw.raft.prs().iter().map(|(&peer, _)| peer).collect();
         for peer in &peers {
@@ -41,9 +43,9 @@ impl Group {
         self.pace_full_peers();
     }
 
-    /// raft-rs 0.7 takes a late rejection, of an append that was sent again and accepted meanwhile, as a reason to go
-    /// back before what the follower has acknowledged. Where the log ends just there, the follower would wait for a
-    /// snapshot for ever.
+    /// Keeps `next_idx` above the matched index. raft-rs 0.7 moves it back on a late rejection of
+    /// an append that was since resent and accepted. If the log is truncated there, the follower
+    /// would wait for a snapshot forever.
     pub(super) fn never_send_below_match(&mut self, peer: u64) {
         if let Some(progress) = self.raw.raft.mut_prs().get_mut(peer)
             && progress.next_idx <= progress.matched
@@ -62,7 +64,7 @@ impl Group {
             return;
         }
         if peer == self.config.peer_id && !full {
-            // What waited for room was not late, and is written from now on.
+            // Time spent waiting for space does not count as a disk stall.
             for waits in &mut self.unpersisted {
                 waits.since = self.ticks;
             }
@@ -70,16 +72,16 @@ impl Group {
         self.pace_full_peers();
     }
 
-    /// So many disks are full that no majority is left without them. Then no mail is taken (the state thread refuses
-    /// it), and what is still proposed frees space.
+    /// Returns whether no majority of voters has disk space. The state thread then rejects new
+    /// mail, and remaining proposals free space.
     pub(super) fn majority_full(&self) -> bool {
         let voters = &self.members.voters;
         let full = voters.iter().filter(|peer| self.full.contains(peer));
         crate::majority_full(voters.len(), full.count())
     }
 
-    /// A full follower is spared the mail that the others can take without it. When they cannot, it is sent everything:
-    /// without its disk no settle would ever be committed, and no disk would get room again.
+    /// Pauses replication to full followers while the others form a majority. Otherwise they must
+    /// receive everything, or no settle could commit and no disk would regain space.
     fn pace_full_peers(&mut self) {
         let spare = !self.majority_full();
         let peers: Vec<u64> = self.raw.raft.prs().iter().map(|(&peer, _)| peer).collect();
@@ -105,7 +107,7 @@ impl Group {
         }
     }
 
-    /// The voter with the longest log among those that answer.
+    /// Returns the responsive voter with the longest log.
     fn furthest_follower(&self) -> Option<u64> {
         let peers = self.raw.raft.prs().iter();
         let others = peers.filter(|&(&peer, progress)| {
@@ -114,12 +116,13 @@ impl Group {
                 && self.members.voters.contains(&peer)
                 && !self.full.contains(&peer)
         });
-        // Raft forgets who is active at each check of its quorum; until the next responses, the one that was heard last is taken.
+        // raft-rs clears `recent_active` on each quorum check. Until new responses arrive, prefer
+        // the most recently heard peer.
         let heard = |peer, active| match active {
             true => u64::MAX,
             false => self.last_heard.get(&peer).copied().unwrap_or(0),
         };
-        // Ties go to the lower id, so that a run can be repeated.
+        // Break ties by the lower ID, for determinism.
         others
             .map(|(&peer, it)| (heard(peer, it.recent_active), it.matched, u64::MAX - peer))
             .max()
@@ -131,7 +134,8 @@ impl Group {
         if self.is_leader() {
             self.raise_floor(over_budget);
         }
-        // A snapshot under way is of what was durable here; all others may have been further then.
+        // Keep the entries after any in-flight snapshot. It reflects this replica's durable state,
+        // which may be behind all other replicas.
         let held = match self.planted(Mutation::TruncatesPast) {
             true => u64::MAX,
             false => self.snapshots.min_outgoing_index(),
@@ -146,9 +150,10 @@ impl Group {
         }
     }
 
-    /// The log keeps what the slowest replica lacks, because that is cheaper than a snapshot; one that was silent for long,
-    /// or whose full disk makes ours full, no longer counts once the disk needs the room. It gets a snapshot then, and
-    /// while that is under way the log waits for it.
+    /// Advances the truncation floor to the slowest replica, since keeping entries is cheaper than
+    /// a snapshot. When over the disk budget, a replica that is long unresponsive or stuck on a
+    /// full disk is skipped. It later gets a snapshot, and truncation waits while that is in
+    /// flight.
     fn raise_floor(&mut self, over_budget: bool) {
         let silent = self.config.limits.silent_ticks;
         let first = self.raw.store().first();
@@ -181,7 +186,7 @@ impl Group {
             if let Some(index) = self.snapshot_at(peer, matched, over_budget && quiet >= silent) {
                 floor = floor.min(index);
             } else if !self.needs_snapshot.contains(&peer) && !self.snapshots.wanted(peer) {
-                // For one that lacks what is gone already nothing is gained by keeping the rest.
+                // Peers that need a snapshot anyway do not hold back truncation.
                 floor = floor.min(matched);
             }
         }
@@ -190,8 +195,9 @@ impl Group {
         }
     }
 
-    /// Its disk is full, it has not come forward for [`super::Limits::stuck_ticks`], and what the log keeps for it fills our
-    /// own disk: waiting would stop everybody for one. Never when a majority would not be left that has it all.
+    /// Returns whether a peer with a full disk has made no progress for
+    /// [`super::Limits::stuck_ticks`] while the local disk is also full, so that waiting would
+    /// block the group. Always false unless a majority without it has every committed entry.
     fn is_stuck(&mut self, peer: u64, matched: u64) -> bool {
         let advanced = self
             .last_progress
@@ -215,8 +221,8 @@ impl Group {
         stalled && full && matched < committed && complete.count() > self.members.voters.len() / 2
     }
 
-    /// Followers cannot see how far the others are. The leader's heartbeats carry it in a field that Raft uses only
-    /// for ReadIndex, which nothing here does.
+    /// Adds the truncation floor to a heartbeat, since followers cannot see each other's progress.
+    /// It uses the context field, which Raft needs only for the unused ReadIndex.
     pub(super) fn attach_floor(&self, message: &mut Message) {
         if message.get_msg_type() == MessageType::MsgHeartbeat && self.truncation_floor > 0 {
             message.context = self.truncation_floor.to_be_bytes().to_vec().into();
@@ -232,7 +238,7 @@ impl Group {
         }
     }
 
-    /// Turns what Raft could not read into reads for the driver.
+    /// Turns raft-rs cache misses into fetch actions for the driver.
     pub(super) fn collect_fetches(&mut self) {
         for wanted in self.raw.mut_store().take_fetch_requests() {
             let under_way = self.fetches.len();
@@ -262,7 +268,7 @@ impl Group {
         let mut entries = Vec::new();
         let mut bytes = 0;
         for index in low..high {
-            // What has no location is not durable, so it is cached, and Raft reads it without us.
+            // An entry without a location is not yet durable, so raft-rs reads it from the cache.
             let Some((slot, location)) = log
                 .slot(index)
                 .and_then(|slot| Some((slot, slot.location?)))
@@ -300,7 +306,8 @@ impl Group {
         );
     }
 
-    /// What Admin shows. Raft's own status copies more; this is cheap enough for any number of groups.
+    /// Returns the status for the admin API. Copies less than the raft-rs status, so it is cheap
+    /// for any number of groups.
     pub fn status(&self) -> GroupStatus {
         let raft = &self.raw.raft;
         let log = &raft.raft_log;

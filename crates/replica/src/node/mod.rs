@@ -1,6 +1,6 @@
-//! One replica of one Raft group around raft-rs: no threads, no clock, no randomness, no I/O. [`Group::handle`] takes
-//! what happened, [`Group::drain`] gives what is to be done. The order of what a Ready asks for is the whole point of
-//! this module: it decides whether an acknowledged message can be lost. It lives in `ready`.
+//! One replica of a Raft group, wrapping raft-rs without threads, clock, randomness or I/O.
+//! [`Group::handle`] takes inputs and [`Group::drain`] returns actions. The order in which a
+//! `Ready` is processed determines whether acknowledged mail can be lost; see `ready`.
 
 mod api;
 mod group;

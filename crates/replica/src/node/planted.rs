@@ -1,7 +1,7 @@
-//! Bugs that the simulator must find. They exist only behind the feature `planted-bugs`; without it, asking for one is
-//! a constant `false`.
+//! Deliberate bugs that the simulator must detect. Without the `planted-bugs` feature, every check
+//! for one is a constant `false`.
 
-/// A bug in the order of operations, each one made by some system in earnest.
+/// An injectable ordering bug. Each has occurred in a real system.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub enum Mutation {
     /// A follower's append responses and votes leave before its fsync.
@@ -18,15 +18,15 @@ pub enum Mutation {
     NoTermCheck,
     /// A Ready with nothing but a new term or vote is not waited for.
     TermVoteNotWaited,
-    /// A leader whose own vote is not durable sends at once.
+    /// A leader sends messages before its own vote is durable.
     NoGate,
-    /// A learner is promoted whatever it lacks.
+    /// A learner is promoted before it has caught up.
     PromoteEarly,
     /// Only the leader that began a joint configuration ends it (etcd#12136).
     StayJoint,
     /// The old replica is demoted before the new one votes.
     RemoveFirst,
-    /// The log does not wait for a snapshot that is on its way.
+    /// The log is truncated past an in-flight snapshot.
     TruncatesPast,
 }
 

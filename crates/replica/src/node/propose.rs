@@ -1,4 +1,4 @@
-//! Proposals: from a ticket to an index, and from an index to the answer.
+//! Proposal handling: assigns log indexes to proposals and responds once they commit.
 
 use raft::eraftpb::{Entry, Message, MessageType};
 
@@ -8,7 +8,8 @@ use super::{Action, Group, Proposal, ProposalRejection};
 
 impl Group {
     pub(super) fn propose(&mut self, proposals: Vec<Proposal>) {
-        // A follower would forward proposals to the leader, and a leader that is leaving would drop them.
+        // A follower would forward proposals to the leader, and a leader that is leaving would drop
+        // them.
         let leaving = self.raw.raft.lead_transferee;
         if !self.is_leader() || leaving.is_some() {
             let leader = leaving.or(Some(self.raw.raft.leader_id).filter(|&leader| leader != 0));
@@ -39,7 +40,8 @@ impl Group {
         }
     }
 
-    /// One message to Raft. It tells no index: the entries are at the end of the log, or nowhere.
+    /// Proposes a batch in one message. raft-rs returns no index; the entries are either at the end
+    /// of the log or dropped.
     fn propose_batch(&mut self, batch: Vec<Proposal>) {
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
@@ -94,7 +96,8 @@ impl Group {
             .extend(tickets.map(|ticket| Action::Refused { ticket, reason }));
     }
 
-    /// Answers what is committed. The commit index may be ahead of our own disk: a majority is what counts.
+    /// Responds to committed proposals. The commit index may be ahead of the local disk, since only
+    /// a majority is needed.
     pub(super) fn answer_waiters(&mut self) {
         if self.planted(Mutation::Fifo) {
             return self.answer_in_order();
@@ -112,7 +115,7 @@ impl Group {
                 break;
             }
             let (index, waiter) = first.remove_entry();
-            // An index alone says nothing: a later leader may have put another entry there.
+            // Check the term too: a later leader may have overwritten this index.
             let ours = self
                 .raw
                 .raft

@@ -1,11 +1,12 @@
-//! What a Ready asks for, in the order that keeps promises.
+//! Processes a raft-rs `Ready` in a crash-safe order.
 //!
-//! 1. Followers' append responses, and votes, leave only when the write of their Ready is durable; a Ready without a
-//!    write waits behind the last one that has one.
-//! 2. A leader's messages may leave before its own fsync, but not while its own term or vote is not durable.
-//! 3. Heartbeat responses say nothing about the log and wait for no write, under the same condition.
+//! 1. Follower append responses and votes are sent only once their `Ready` is durable. A `Ready`
+//!    without a write waits for the last one with a write.
+//! 2. A leader may send messages before its own fsync, but not while its term or vote is not
+//!    durable.
+//! 3. Heartbeat responses say nothing about the log, so they also wait only for the term and vote.
 //! 4. Entries are readable before `advance_append_async`.
-//! 5. Whoever waits for a proposal is answered when it is committed, before it is handed out to be applied.
+//! 5. A proposal's commit is reported before its entry is dispatched to the state machine.
 
 use protobuf::Message as _;
 use raft::StateRole;
@@ -22,7 +23,8 @@ use crate::storage::{hard_state_to_log, to_log};
 
 impl Group {
     pub(super) fn process_readies(&mut self) {
-        // A commit index can move without a Ready (a write that became durable): answers do not wait for one.
+        // A commit index can move without a Ready (a write that became durable): answers do not
+        // wait for one.
         while !self.stopped && self.raw.has_ready() {
             self.process_ready();
         }
@@ -73,7 +75,8 @@ impl Group {
         self.dispatch_committed(committed);
     }
 
-    /// A leader's messages.
+    /// Sends a leader's messages without waiting for fsync, unless its term or vote is not yet
+    /// durable.
     fn send_early(&mut self, messages: Vec<Message>) {
         if self.unsynced_vote > 0 && !self.planted(Mutation::NoGate) {
             self.held_messages.extend(messages);
@@ -93,7 +96,7 @@ impl Group {
         rest
     }
 
-    /// A Ready with a write.
+    /// Submits the write of a `Ready`, holding its messages until it is durable.
     fn submit(
         &mut self,
         number: u64,
@@ -131,7 +134,9 @@ impl Group {
         self.write_or_install(task, snapshot);
     }
 
-    /// A leader was told; a follower looks at the entry. Replacing a replica is how a full disk is helped.
+    /// Returns whether an entry may use reserved disk space. A leader knows from the proposal; a
+    /// follower inspects the entry. Membership changes are urgent, because replacing a replica
+    /// relieves a full disk.
     fn is_urgent(&self, entry: &Entry) -> bool {
         match self.waiters.get(&entry.index) {
             Some(waiter) => waiter.urgent,
@@ -143,8 +148,8 @@ impl Group {
         }
     }
 
-    /// A Ready without a write. A hard state in it has only a new commit index: that rides with any later write, and
-    /// nobody waits for it.
+    /// Handles a `Ready` without a write. Its hard state can only carry a new commit index, which
+    /// is deferred to the next write.
     fn advance_without_write(
         &mut self,
         number: u64,
@@ -207,7 +212,7 @@ impl Group {
         }
     }
 
-    /// Answers whoever can be answered, and tells of a change of role, term or leader.
+    /// Responds to committed proposals and reports any change of role, term or leader.
     fn update_role_state(&mut self) {
         self.answer_waiters();
         let raft = &self.raw.raft;
@@ -251,7 +256,7 @@ impl Group {
     }
 
     fn on_become_leader(&mut self) {
-        // Proposals may already stand behind it, if they came in the same turn.
+        // Proposals from the same batch of inputs may already follow the no-op entry.
         let term = self.raw.raft.term;
         let last = self.raw.raft.raft_log.last_index();
         let own = |index: &u64| {
@@ -307,8 +312,8 @@ impl Group {
         committed
     }
 
-    /// A committed change of membership holds for Raft as soon as it is handed out; the driver persists it with the
-    /// applied index that contains it, so that a restart repeats it or has it.
+    /// Applies a committed membership change to raft-rs on dispatch. The driver persists it with
+    /// the applied index, so a restart either has it or replays it.
     fn change_members(&mut self, entry: &Entry) -> bool {
         let outcome = match entry.get_entry_type() {
             EntryType::EntryConfChange => ConfChange::parse_from_bytes(&entry.data)

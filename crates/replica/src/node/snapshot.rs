@@ -1,9 +1,8 @@
-//! Snapshots, as a group sees them. Raft asks, the driver makes one and sends it by a way of its own, and tells how it
-//! went; on the other side the driver brings one that is staged, Raft takes it or not, and what is written meanwhile
-//! waits until the driver has installed it.
-//!
-//! `Progress::Snapshot` pauses a follower until somebody reports: so every [`SnapshotAction::Send`] must be answered by one
-//! [`SnapshotInput::Sent`], whatever happens (tikv#2341, #16435).
+//! Snapshot handling in a Raft group. On the sender, Raft requests a snapshot, and the driver
+//! creates it, sends it out of band and reports the result. On the receiver, the driver offers a
+//! staged snapshot to Raft, and later writes wait until it is installed. \n`Progress::Snapshot`
+//! pauses a follower until the result is reported, so every [`SnapshotAction::Send`] must be
+//! answered by exactly one [`SnapshotInput::Sent`] (tikv#2341, #16435).
 
 use std::collections::BTreeMap;
 
@@ -14,33 +13,34 @@ use wal::WriteTask;
 use super::{Action, Group, Proposal, SnapshotMeta};
 use crate::wire::snapshot as wire;
 
-/// A snapshot that Raft has not asked for again within this time is dropped, ticks: 30 s. Raft asks at each answered
-/// heartbeat, so its follower is gone.
+/// Ticks after which a snapshot that Raft has not picked up is dropped: 30 s. Raft asks on every
+/// heartbeat response, so the follower must be gone.
 const OFFER_TICKS: u64 = 600;
-/// After a failure the next attempt waits this long, ticks, and twice as long each time up to [`RETRY_TICKS_MAX`]: a
-/// follower without room is not to be bothered at each heartbeat.
+/// Initial backoff in ticks after a failed snapshot, doubling up to [`RETRY_TICKS_MAX`]. Avoids
+/// retrying a follower with a full disk on every heartbeat.
 const RETRY_TICKS: u64 = 20;
 /// See [`RETRY_TICKS`]: half a minute.
 const RETRY_TICKS_MAX: u64 = 600;
-/// What appends may take at once while they are slowed, octets: some messages go through even between two reports.
+/// Maximum burst in bytes for throttled appends, so that some messages pass between progress
+/// reports.
 const CREDIT_MAX: u64 = 8 << 20;
-/// What appends may take a tick at least while a follower installs a snapshot, octets: 1 MB a second. A snapshot too small
-/// to measure must not hold up everybody's mail.
+/// Minimum append allowance in bytes per tick while a follower installs a snapshot: 1 MB/s. A
+/// snapshot too small to measure must not stall all mail.
 const PACE_MIN: u64 = 50_000;
 
-/// What became of a snapshot.
+/// A snapshot event reported by the driver.
 #[derive(Debug)]
 pub enum SnapshotInput {
-    /// The answer to [`SnapshotAction::Make`]. `None`: not now.
+    /// Response to [`SnapshotAction::Make`].
     Made {
         /// Peer id.
         to: u64,
-        /// It.
+        /// The snapshot, or `None` if one cannot be created now.
         made: Option<SnapshotMeta>,
     },
-    /// So many octets more left for any follower.
+    /// More snapshot data was sent to some follower.
     Progress {
-        /// Octets.
+        /// Bytes sent since the last report.
         octets: u64,
     },
     /// The answer to [`SnapshotAction::Send`].
@@ -49,7 +49,7 @@ pub enum SnapshotInput {
         to: u64,
         /// [`SnapshotMeta::id`].
         id: u64,
-        /// The receiver has it all, durably, and its Raft was told.
+        /// Whether the receiver has durably staged the snapshot and passed it to Raft.
         staged: bool,
     },
     /// A snapshot is staged here, verified and durable; this is its message.
@@ -61,12 +61,12 @@ pub enum SnapshotInput {
     },
 }
 
-/// What is to be done with a snapshot.
+/// A snapshot operation for the driver to perform.
 #[derive(Debug)]
 pub enum SnapshotAction {
-    /// Make one of what is durably applied; then [`SnapshotInput::Made`].
+    /// Create a snapshot of the durably applied state, then report [`SnapshotInput::Made`].
     Make {
-        /// Peer id of who needs it.
+        /// ID of the peer that needs the snapshot.
         to: u64,
     },
     /// Send it; then [`SnapshotInput::Sent`], always.
@@ -78,78 +78,79 @@ pub enum SnapshotAction {
         /// To be handed to the receiver's Raft when everything is staged there.
         message: Box<Message>,
     },
-    /// One that was made or is being sent is of no use any more.
+    /// Drop an outgoing snapshot that is no longer needed.
     Drop {
         /// [`SnapshotMeta::id`].
         id: u64,
     },
-    /// Replace rows and bodies by what is staged, after all that was handed out before is applied; then
-    /// [`SnapshotInput::Installed`].
+    /// Once all dispatched entries are applied, replace rows and bodies with the staged snapshot,
+    /// then report [`SnapshotInput::Installed`].
     Install(SnapshotMeta),
-    /// What is staged is of no use.
+    /// Discard a staged incoming snapshot.
     Discard {
         /// [`SnapshotMeta::id`].
         id: u64,
     },
 }
 
-/// On its way to a follower.
+/// A snapshot being sent to a follower.
 #[derive(Clone, Copy, Debug)]
 struct OutgoingSnapshot {
     id: u64,
     index: u64,
-    /// It has it, and installs it.
+    /// Whether the follower has received the snapshot and is installing it.
     staged: bool,
     since: u64,
-    /// The tick at which it began to be sent, and the octets that left since.
+    /// Tick at which sending started.
     begun: u64,
     bytes_sent: u64,
 }
 
 impl OutgoingSnapshot {
-    /// What appends may take a tick while it is installed: half of what left a tick while it was sent.
+    /// Returns the append allowance in bytes per tick during installation: half the rate at which
+    /// the snapshot was sent.
     fn pace(&self) -> u64 {
         let ticks = self.since.saturating_sub(self.begun).max(1);
         (self.bytes_sent / ticks / 2).max(PACE_MIN)
     }
 }
 
-/// What comes in.
+/// An incoming snapshot being installed.
 #[derive(Debug)]
 struct IncomingSnapshot {
-    /// Of its Ready.
+    /// Number of the snapshot's `Ready`.
     number: u64,
     index: u64,
     installed: bool,
-    /// Its own write, and those after it.
+    /// The snapshot's write and all later ones, held until it is installed.
     writes: Vec<WriteTask>,
 }
 
 /// What a group knows of snapshots under way.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// Asked for, by peer, with the tick.
+    /// Tick at which snapshot creation was requested, by peer.
     making: BTreeMap<u64, u64>,
-    /// Waiting for Raft, with the tick.
+    /// Snapshots waiting for Raft to pick them up, with the tick of the offer.
     offered: BTreeMap<u64, (SnapshotMeta, u64)>,
     sending: BTreeMap<u64, OutgoingSnapshot>,
-    /// Peers that wait after failures: until which tick, after how many.
+    /// Backoff by peer: the tick at which it ends and the failure count.
     backoff: BTreeMap<u64, (u64, u32)>,
     installing: Option<IncomingSnapshot>,
     pub(super) over_budget: bool,
-    /// What mail may still take while it is slowed, octets.
+    /// Remaining byte allowance for new mail while throttled.
     credit: u64,
 }
 
 impl Snapshots {
-    /// Raft asked for one for this peer, and none is on its way.
+    /// Returns whether Raft requested a snapshot for this peer that is not yet being sent.
     pub(super) fn wanted(&self, peer: u64) -> bool {
         let waits = self.backoff.contains_key(&peer) && !self.sending.contains_key(&peer);
         waits || self.making.contains_key(&peer) || self.offered.contains_key(&peer)
     }
 
-    /// The log keeps what follows this entry: a snapshot under way ends with it, and what comes after must be there when it
-    /// has arrived.
+    /// Returns the lowest index of any outgoing snapshot. Later entries must be retained for its
+    /// receiver.
     pub(super) fn min_outgoing_index(&self) -> u64 {
         let offered = self.offered.values().map(|(made, _)| made.index);
         let sending = self.sending.values().map(|sending| sending.index);
@@ -166,7 +167,7 @@ impl Snapshots {
 }
 
 impl Group {
-    /// A snapshot is being installed: Raft stands between two logs.
+    /// Returns whether a snapshot is being installed.
     pub(super) fn is_installing(&self) -> bool {
         self.snapshots.installing.is_some()
     }
@@ -175,7 +176,7 @@ impl Group {
         match input {
             SnapshotInput::Made { to, made } => self.made(to, made),
             SnapshotInput::Progress { octets } => {
-                // Half of what a snapshot makes: it must win the race in the end.
+                // Allow appends at half the snapshot's rate, so the follower eventually catches up.
                 self.snapshots.credit = (self.snapshots.credit + octets / 2).min(CREDIT_MAX);
                 let sending = self.snapshots.sending.values_mut();
                 sending
@@ -192,7 +193,7 @@ impl Group {
         self.actions.push(Action::Snapshot(action));
     }
 
-    /// Turns what Raft could not get into work for the driver.
+    /// Turns raft-rs snapshot requests into actions for the driver.
     pub(super) fn collect_snapshots(&mut self) {
         for to in self.raw.mut_store().take_wanted_snapshots() {
             let known = &self.snapshots;
@@ -221,13 +222,13 @@ impl Group {
         if !requested || !fits || !self.is_leader() {
             return self.act(SnapshotAction::Drop { id: made.id });
         }
-        // What is there goes out at Raft's next question, which is an answered heartbeat away.
+        // Raft picks up the snapshot on the next heartbeat response.
         let manifest = wire::manifest(&made);
         self.raw.mut_store().offer(to, wire::to_raft(&manifest));
         self.snapshots.offered.insert(to, (made, self.ticks));
     }
 
-    /// Takes Raft's snapshots out of what is sent: they go another way.
+    /// Removes snapshot messages from `messages`, to be sent out of band.
     pub(super) fn hold_snapshots(&mut self, messages: &mut Vec<Message>) {
         let held = messages.extract_if(.., |m| m.get_msg_type() == MessageType::MsgSnapshot);
         for message in held.collect::<Vec<_>>() {
@@ -271,11 +272,12 @@ impl Group {
         self.raw.report_snapshot(to, SnapshotStatus::Failure);
     }
 
-    /// While a snapshot is made, sent or installed, the log waits for it: the index up to which this peer needs nothing.
-    /// One that has it staged and falls silent counts no longer when room is needed.
+    /// Returns the index up to which the log may be truncated while this peer has a snapshot in
+    /// flight. A peer that staged the snapshot and then went silent is ignored when space is
+    /// needed.
     pub(super) fn snapshot_at(&mut self, peer: u64, matched: u64, given_up: bool) -> Option<u64> {
         if matched + 1 >= self.raw.store().first() {
-            // The log has what it lacks after all.
+            // The log still has the entries the peer needs.
             self.snapshots.backoff.remove(&peer);
         }
         if let Some((made, _)) = self.snapshots.offered.get(&peer) {
@@ -290,7 +292,7 @@ impl Group {
         Some(sending.index.max(matched))
     }
 
-    /// Nobody asked for them in time.
+    /// Drops snapshots that Raft did not pick up in time.
     pub(super) fn expire_offers(&mut self) {
         let (now, prs) = (self.ticks, self.raw.raft.prs());
         // Once Raft is in this state the message is on its way out.
@@ -316,8 +318,8 @@ impl Group {
         }
     }
 
-    /// These peers get none from here any more: this replica leads no longer and whoever does makes his own, or they are no
-    /// members.
+    /// Drops outgoing snapshots for the matching peers, after this replica lost leadership or they
+    /// left the group.
     pub(super) fn drop_snapshots(&mut self, matches_peer: impl Fn(u64) -> bool) {
         let known = &mut self.snapshots;
         known.making.retain(|&peer, _| !matches_peer(peer));
@@ -340,7 +342,8 @@ impl Group {
         }
     }
 
-    /// While a follower installs what it was sent nobody reports progress: mail goes on at half the pace of the sending.
+    /// Refills the append allowance at half the sending rate while a follower installs a snapshot,
+    /// since no progress is reported then.
     pub(super) fn refill_credit(&mut self) {
         let known = &mut self.snapshots;
         let staged = known.sending.values().filter(|sending| sending.staged);
@@ -349,8 +352,9 @@ impl Group {
         }
     }
 
-    /// Beyond the disk's budget, mail must not be faster than the snapshot for which the log waits, until its receiver has
-    /// matched the log: what has no credit is refused for now. Settles and grants free space and are always taken.
+    /// Splits proposals into accepted and throttled. When over the disk budget, new mail must not
+    /// outpace a snapshot that blocks truncation, until its receiver has caught up. Settles and
+    /// lease grants free space and are always accepted.
     pub(super) fn throttle_proposals(
         &mut self,
         proposals: Vec<Proposal>,
@@ -374,7 +378,7 @@ impl Group {
         })
     }
 
-    /// Raft takes it, unless its own log has got there meanwhile, or it comes too late.
+    /// Passes a staged snapshot to Raft, discarding it if it is stale or the log has caught up.
     fn staged(&mut self, message: Message) {
         let Ok(made) = wire::from_raft(message.get_snapshot()) else {
             return;
@@ -397,8 +401,8 @@ impl Group {
         }
     }
 
-    /// The write of a Ready. One with a snapshot waits until that is installed, and all later ones wait behind it: the log
-    /// says that the group begins at the snapshot only when rows and bodies are there.
+    /// Emits the write of a `Ready`. A write with a snapshot, and all later ones, wait for
+    /// installation: the log may be reset only once the snapshot's rows and bodies are in place.
     pub(super) fn write_or_install(&mut self, task: WriteTask, snapshot: Option<Snapshot>) {
         let number = task.number;
         match (snapshot, &mut self.snapshots.installing) {
@@ -417,7 +421,7 @@ impl Group {
                 });
                 match wire::from_raft(&snapshot) {
                     Ok(made) => self.act(SnapshotAction::Install(made)),
-                    // It was read when it was staged.
+                    // Should not happen: the manifest was parsed during staging.
                     Err(error) => {
                         tracing::error!(group = self.config.group, %error, "a snapshot without a manifest");
                     }
@@ -441,7 +445,7 @@ impl Group {
         }
     }
 
-    /// The log begins at the snapshot, durably: so it is applied.
+    /// Marks the snapshot as applied once the log reset is durable.
     pub(super) fn end_install(&mut self, number: u64) {
         let ends = |installing: &mut IncomingSnapshot| installing.number <= number;
         if let Some(installing) = self.snapshots.installing.take_if(ends) {

@@ -1,10 +1,11 @@
-//! From the members that a group has to those that it shall have, one step at a time, by whoever leads.
+//! Reconciles a group's membership with the desired one, one step at a time, on the leader.
 //!
-//! A new replica begins as a learner. When it has what is committed, a joint configuration promotes it and demotes the one
-//! that goes; any leader leaves a joint configuration as soon as it is applied (raft-rs may never do so by itself:
-//! etcd#12136). A demoted replica is dropped last, so that it has heard what became of it. A leader that is to go hands
-//! over first (redpanda#3055). Nothing here remembers how far it came: each step follows from the members and the plan
-//! alone, so a crash or a new leader only repeats the question.
+//! A new replica starts as a learner. Once it has caught up, a joint configuration promotes it and
+//! demotes the outgoing replica. Any leader leaves a joint configuration as soon as it is applied
+//! (raft-rs may never do so itself: etcd#12136). A demoted replica is removed last, so that it
+//! learns of its demotion. An outgoing leader first transfers leadership (redpanda#3055). Each step
+//! depends only on the current members and the plan, so a crash or leader change needs no saved
+//! progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,45 +15,47 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, Conf
 use super::planted::Mutation;
 use super::{Group, Membership};
 
-/// Ticks between two looks: 200 ms.
+/// Ticks between reconciliation checks: 200 ms.
 const STEP_TICKS: u64 = 4;
-/// Ticks for which a learner must have been caught up before it is promoted (raft-rs#457): one second.
+/// Ticks for which a learner must have been caught up before it is promoted (raft-rs#457): one
+/// second.
 const CAUGHT_UP_TICKS: u64 = 20;
-/// Ticks for which the preferred leader must have been fit before it is given the leadership: five seconds. A node that
-/// comes back has other things to do first, and each transfer costs an election's worth of refused proposals.
+/// Ticks the preferred leader must be healthy before receiving leadership: five seconds. A
+/// restarted node has other work first, and each transfer rejects proposals for about as long as an
+/// election.
 const FIT_TICKS: u64 = 100;
-/// Ticks after a transfer that came to nothing before the next one: ten seconds to the preferred leader, when nothing
-/// waits for it, two when this leader is to go.
+/// Ticks between attempts to transfer leadership to the preferred leader: ten seconds, since
+/// nothing waits for it.
 const TRANSFER_RETRY_TICKS: u64 = 200;
-/// See [`TRANSFER_RETRY_TICKS`].
+/// Ticks between transfer attempts by a leader that is being removed: two seconds.
 const OUTGOING_LEADER_RETRY_TICKS: u64 = 40;
 
-/// Who a group's members shall be. It comes from the control group.
+/// Desired membership of a group, set by the control group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Plan {
-    /// An older plan than the one known is not listened to.
+    /// Plan version. Plans older than the current one are ignored.
     pub version: u64,
-    /// Peer ids of those that shall vote; nobody else stays.
+    /// Peer IDs of the desired voters. All other members are removed.
     pub voters: BTreeSet<u64>,
-    /// Peer id of the one that should lead; 0: whoever does.
+    /// Peer ID of the preferred leader, or 0 for no preference.
     pub leader: u64,
 }
 
-/// What a group knows of its way.
+/// State of membership reconciliation.
 #[derive(Debug, Default)]
 pub(super) struct MembershipReconciler {
     plan: Option<Plan>,
-    /// Learners that have what is committed, and since which tick.
+    /// Tick since which each learner has been caught up.
     caught_up: BTreeMap<u64, u64>,
-    /// Since when the preferred leader is fit to lead.
+    /// Tick since which the preferred leader has been eligible to lead.
     fit_since: Option<u64>,
     /// No transfer before this tick.
     next_transfer: u64,
-    /// The term in which this replica last began a joint configuration. Nobody needs it but a planted bug.
+    /// Term in which this replica last entered a joint configuration. Used only by an injected bug.
     swapped_in: u64,
 }
 
-/// One step.
+/// One step towards the desired membership.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum MembershipStep {
     LeaveJoint,
@@ -62,20 +65,21 @@ pub(super) enum MembershipStep {
         promote: Vec<u64>,
         demote: Vec<u64>,
     },
-    /// Somebody else has to do the rest.
+    /// Transfer leadership to this peer, which continues the change.
     Lead(u64),
 }
 
-/// What a leader sees of its replicas.
+/// The leader's view of its peers.
 pub(super) struct PeerView<'a> {
     pub(super) own: u64,
     /// Learners that may be promoted.
     pub(super) ready: &'a dyn Fn(u64) -> bool,
-    /// Heard of lately, or this very replica.
+    /// Returns whether a peer was heard from recently or is this replica.
     pub(super) alive: &'a dyn Fn(u64) -> bool,
 }
 
-/// The next step; `None`: all is as it should be, or something has to be waited for.
+/// Returns the next membership step, or `None` if the membership is correct or the change must
+/// wait.
 pub(super) fn next_step(
     members: &Membership,
     plan: Option<&Plan>,
@@ -133,8 +137,8 @@ pub(super) fn next_step(
     if let Some(successor) = successor(&|peer| plan.voters.contains(&peer)) {
         return Some(MembershipStep::Lead(successor));
     }
-    // Nobody stays (one copy that moves), or nobody of those that stay answers: the new ones must vote before one of them can
-    // lead.
+    // No remaining voter exists (a single replica is moving) or responds. Promote the new replicas
+    // first so that one can lead.
     let demote = Vec::new();
     (!missing.is_empty()).then_some(MembershipStep::Swap {
         promote: missing,
@@ -152,7 +156,7 @@ impl Group {
         }
     }
 
-    /// A new leader has seen nothing yet.
+    /// Resets the reconciliation state for a new leader.
     pub(super) fn reset_reconciler(&mut self) {
         self.steps.caught_up.clear();
         self.steps.fit_since = None;
@@ -171,7 +175,8 @@ impl Group {
         self.update_caught_up_learners();
         let raft = &self.raw.raft;
         let log = &raft.raft_log;
-        // What an earlier leader began must be known to be over: the entries before this term count only with one of it.
+        // Wait for a commit in this term, which proves that any earlier leader's change is
+        // complete.
         let settled = log.term(log.committed).is_ok_and(|term| term == raft.term);
         if raft.has_pending_conf() || !settled {
             return;
@@ -212,7 +217,7 @@ impl Group {
             {
                 return;
             }
-            // An empty change leaves.
+            // An empty change leaves the joint configuration.
             MembershipStep::LeaveJoint | MembershipStep::Lead(_) => {}
             MembershipStep::AddLearner(peer) => {
                 change
@@ -239,7 +244,7 @@ impl Group {
             }
         }
         tracing::info!(group = self.config.group, ?step, members = ?self.members, "changing the group's members");
-        // Dropped when too much is uncommitted: the next look tries again.
+        // The proposal is dropped if too much is uncommitted. The next check retries.
         if let Err(error) = self.raw.propose_conf_change(Vec::new(), change) {
             tracing::debug!(group = self.config.group, %error, "a change of membership is not taken now");
         }
@@ -290,7 +295,7 @@ impl Group {
             || self.ticks.saturating_sub(heard) <= self.config.election_ticks.end as u64
     }
 
-    /// Gives the leadership to the one that should have it, once that one is fit for a while.
+    /// Transfers leadership to the preferred leader once it has been healthy long enough.
     fn prefer_leader(&mut self) {
         let own = self.config.peer_id;
         let preferred = self.steps.plan.as_ref().map_or(0, |plan| plan.leader);

@@ -1,4 +1,5 @@
-//! Conversations with one group, or three in a room; the simulation in `tests/sim` has the storms.
+//! Scripted tests of one replica or a three-replica cluster. Randomized fault tests are in
+//! `tests/sim`.
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
@@ -44,15 +45,15 @@ pub(super) fn proposal(ticket: u64, size: usize) -> Proposal {
     }
 }
 
-/// Groups in one room: every message arrives, every write is durable at once, unless a disk hangs.
+/// An in-memory cluster. By default every message arrives and every write is durable immediately.
 pub(super) struct TestCluster {
     pub(super) groups: Vec<Group>,
-    /// Neither hears nor says anything any more, and its clock stands.
+    /// The crashed replica, which sends, receives and ticks no more.
     pub(super) dead: Option<usize>,
     hung: Option<usize>,
     dropping_inbound: Option<usize>,
     events: Vec<(usize, Action)>,
-    /// Who wrote entries, and whether they were urgent.
+    /// The replica index and urgency of each write with entries.
     written: Vec<(usize, bool)>,
 }
 
@@ -313,7 +314,7 @@ fn truncation_waits_for_follower_until_over_budget() {
     room.handle(0, truncate(true));
     let first = room.groups[0].status().first;
     assert!(first <= 2, "a follower that lags a moment holds the log");
-    // Its messages still arrive; make it silent.
+    // The follower's messages still arrive, so remove it to make it silent.
     let silent = room.groups.remove(2);
     room.tick(12_001);
     room.handle(0, truncate(false));

@@ -1,13 +1,13 @@
-//! Watchdogs: a disk that does not answer behind a network that does makes a leader that commits through others but
-//! never applies. Ticks are the clock.
+//! Tick handling and disk watchdogs. A leader with a hung disk but a working network would commit
+//! through its followers and never apply.
 
 use super::{AbortReason, Group};
 
-/// Election timeouts that a disk may owe us a write before the leadership goes elsewhere.
+/// Election timeouts a write may stay pending before leadership is transferred.
 const LATE_ELECTION_TIMEOUTS: u64 = 2;
 
-/// A leader with a full disk tries to hand over this often, ticks: one second, so that its successor can be full too
-/// without a storm of elections.
+/// Ticks between transfer attempts by a leader with a full disk: one second. Avoids an election
+/// storm if the successor is full too.
 const FULL_DISK_TRANSFER_TICKS: u64 = 20;
 
 impl Group {
@@ -19,7 +19,7 @@ impl Group {
         self.refill_credit();
         let age = self.oldest_write_age();
         let full = self.full.contains(&self.config.peer_id);
-        // A full disk owes us writes until there is room; that is no reason to give it up.
+        // Writes to a full disk stay pending until there is space, which does not mean it is hung.
         if age >= self.config.limits.hung_disk_ticks
             && !full
             && let Some(oldest) = self.unpersisted.front()
@@ -33,7 +33,8 @@ impl Group {
         }
         if self.disk_stalled() {
             if !self.is_leader() {
-                // Without ticks it does not campaign; it still follows and votes, when its disk allows.
+                // Skipping the tick prevents campaigning. The replica still follows and votes as
+                // its disk allows.
                 return;
             }
             if self.raw.raft.lead_transferee.is_none() {
@@ -41,7 +42,7 @@ impl Group {
             }
         }
         if self.is_installing() {
-            // Between the old log and the snapshot there is nothing that Raft could campaign with.
+            // Do not campaign while a snapshot is replacing the log.
             return;
         }
         let spared = full && self.is_leader() && !self.majority_full();
@@ -49,7 +50,7 @@ impl Group {
             && self.ticks.is_multiple_of(FULL_DISK_TRANSFER_TICKS)
             && self.raw.raft.lead_transferee.is_none()
         {
-            // A leader writes all mail; a follower with a full disk is spared it.
+            // A leader must write all mail, whereas replication to a full follower is paused.
             self.transfer_leader(None);
         }
         self.raw.tick();
@@ -64,12 +65,12 @@ impl Group {
 
     /// Ticks since the oldest write that is not durable was submitted.
     fn oldest_write_age(&self) -> u64 {
-        // What waits for a snapshot does not wait for the disk.
+        // Writes held for a snapshot installation are not waiting for the disk.
         let submitted = self.unpersisted.front().filter(|_| !self.is_installing());
         submitted.map_or(0, |oldest| self.ticks - oldest.since)
     }
 
-    /// The disk owes us a write for longer than an election takes, twice.
+    /// Returns whether a write has been pending for two election timeouts.
     pub(super) fn disk_stalled(&self) -> bool {
         let election = self.config.election_ticks.start as u64;
         self.oldest_write_age() >= LATE_ELECTION_TIMEOUTS * election

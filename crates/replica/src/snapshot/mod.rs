@@ -1,4 +1,4 @@
-//! A snapshot as octets: the records that travel and are staged, and the directory in which they are.
+//! Snapshot record encoding, verification and the staging directory.
 
 mod record;
 mod staging;
@@ -10,5 +10,5 @@ pub use record::{Encoder, Record, SnapshotCorruption, SnapshotDecoder};
 pub use staging::{StagedSnapshot, Staging};
 pub use verify::{SnapshotIndex, VerifyError};
 
-/// Octets of records in one chunk on the wire, about; a body more at the most.
+/// Target size in bytes of a chunk on the wire. A chunk may exceed it by one body.
 pub const CHUNK_BYTES: usize = 1 << 20;

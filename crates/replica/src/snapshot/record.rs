@@ -12,62 +12,62 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::Xxh3;
 
-/// Octets of a record's header.
+/// Length of a record header in bytes.
 pub const HEADER: usize = 1 + 4 + 16;
 
-/// The longest payload: the data of one entry of the log, and some.
+/// Maximum payload length: one log entry's data plus some margin.
 const PAYLOAD_MAX: usize = 4 << 20;
 
 const ROW: u8 = 1;
 const BODY: u8 = 2;
 const END: u8 = 3;
 
-/// One record.
+/// One record of a snapshot stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Record {
     /// A replicated row.
     Row {
         /// Number of its table.
         table: u8,
-        /// Without the group.
+        /// Row key without the group prefix.
         key: Bytes,
-        /// As it lies in the store.
+        /// Row value as stored.
         value: Bytes,
     },
-    /// The data of an entry that is referred to.
+    /// The data of a log entry that is still referenced.
     Body {
         /// Raft index.
         index: u64,
         /// Live extents.
         extents: u32,
-        /// Their octets.
+        /// Total bytes of the live extents.
         octets: u64,
         /// All of the entry's data.
         data: Bytes,
     },
-    /// There is no more.
+    /// End of the snapshot.
     End,
 }
 
-/// What is wrong with a snapshot.
+/// An integrity error in a snapshot stream.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SnapshotCorruption {
-    /// A record is not what was sent.
+    /// A record fails its checksum.
     #[error("record {at} fails its checksum")]
     Checksum {
-        /// Position.
+        /// Position of the record in the stream.
         at: u64,
     },
-    /// A record is none.
+    /// A record is malformed.
     #[error("record {at} does not have this format")]
     Malformed {
-        /// Position.
+        /// Position of the record in the stream.
         at: u64,
     },
-    /// It ends within a record, or without its end.
+    /// The stream ends inside a record or before the end record.
     #[error("it is cut short after {at} records")]
     Short {
-        /// Records before.
+        /// Number of complete records.
         at: u64,
     },
     /// Records are missing, doubled or of another snapshot.
@@ -109,14 +109,14 @@ impl Encoder {
         payload.iter().for_each(|part| self.out.put_slice(part));
     }
 
-    /// A row.
+    /// Appends a row record.
     pub fn row(&mut self, table: u8, key: &[u8], value: &[u8]) {
         self.rows += 1;
         let head = [&[table][..], &(key.len() as u16).to_le_bytes()].concat();
         self.push(ROW, &[&head, key, value]);
     }
 
-    /// A body.
+    /// Appends a body record.
     pub fn body(&mut self, index: u64, extents: u32, octets: u64, data: &[u8]) {
         self.bodies += 1;
         let mut head = [0; 20];
@@ -126,7 +126,7 @@ impl Encoder {
         self.push(BODY, &[&head, data]);
     }
 
-    /// The end.
+    /// Appends the end record.
     pub fn end(&mut self, id: u64) {
         let root = self.root.digest128();
         let mut payload = Vec::with_capacity(40);
@@ -137,17 +137,17 @@ impl Encoder {
         self.push(END, &[&payload]);
     }
 
-    /// Octets since the last [`Encoder::take`].
+    /// Returns the bytes buffered since the last [`Encoder::take`].
     pub fn len(&self) -> usize {
         self.out.len()
     }
 
-    /// Nothing since the last [`Encoder::take`].
+    /// Returns whether nothing was buffered since the last [`Encoder::take`].
     pub fn is_empty(&self) -> bool {
         self.out.is_empty()
     }
 
-    /// Whole records.
+    /// Takes the buffered records.
     pub fn take(&mut self) -> Bytes {
         self.out.split().freeze()
     }
@@ -163,7 +163,7 @@ pub struct SnapshotDecoder {
 }
 
 impl SnapshotDecoder {
-    /// Of the snapshot with this id.
+    /// Creates a decoder for the snapshot with this ID.
     pub fn new(id: u64) -> SnapshotDecoder {
         SnapshotDecoder {
             id,
@@ -179,10 +179,10 @@ impl SnapshotDecoder {
         self.rows + self.bodies
     }
 
-    /// Octets of the payload that follows a header.
+    /// Returns the payload length in a record header.
     ///
     /// # Errors
-    /// It is longer than any record.
+    /// Fails if the length exceeds the maximum or the stream has already ended.
     pub fn payload_len(&self, header: &[u8; HEADER]) -> Result<usize, SnapshotCorruption> {
         let length = u32::from_le_bytes([header[1], header[2], header[3], header[4]]) as usize;
         match length <= PAYLOAD_MAX && !self.ended {
@@ -212,7 +212,7 @@ impl SnapshotDecoder {
         self.record(&header, payload).map(Some)
     }
 
-    /// A record whose header and payload were read.
+    /// Verifies and parses a record from its header and payload.
     ///
     /// # Errors
     /// [`SnapshotCorruption`].
@@ -251,7 +251,7 @@ impl SnapshotDecoder {
         Ok(())
     }
 
-    /// All of it has come.
+    /// Checks that the end record was received.
     ///
     /// # Errors
     /// [`SnapshotCorruption::Short`].

@@ -1,5 +1,5 @@
-//! Where a snapshot is kept until it is installed: `<data directory>/snap-in/<group>/<id>`. Nothing in there outlives a
-//! start: what was not installed is sent again, and what was is in the log and in the metadata.
+//! Staging area for incoming snapshots: `<data directory>/snap-in/<group>/<id>`. It is cleared at
+//! startup, since uninstalled snapshots are resent and installed ones are in the log and metadata.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Write};
@@ -10,10 +10,10 @@ use bytes::Bytes;
 use super::record::HEADER;
 use super::{Record, SnapshotCorruption, SnapshotDecoder};
 
-/// Octets after which what is staged is flushed: one flush of everything at the end would hold up everybody's mail.
+/// Bytes written between syncs. One large sync at the end would stall all mail.
 const SYNC_BYTES: u64 = 16 << 20;
 
-/// The directory of one node.
+/// A node's snapshot staging directory.
 #[derive(Clone, Debug)]
 pub struct Staging {
     dir: PathBuf,
@@ -26,22 +26,22 @@ pub struct StagedSnapshot {
     pub path: PathBuf,
     file: File,
     unsynced: u64,
-    /// Octets so far.
+    /// Bytes written so far.
     pub bytes_written: u64,
 }
 
 impl Staging {
-    /// Of a data directory.
+    /// Returns the staging area of a data directory.
     pub fn new(data: &Path) -> Staging {
         Staging {
             dir: data.join("snap-in"),
         }
     }
 
-    /// Removes everything: at a start none of it is of use.
+    /// Removes all staged snapshots. Called at startup.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any I/O error.
     pub fn clear(&self) -> io::Result<()> {
         match fs::remove_dir_all(&self.dir) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -49,10 +49,10 @@ impl Staging {
         }
     }
 
-    /// Begins a snapshot; an older one of the group is removed.
+    /// Creates a staging file, removing the group's previous one.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any I/O error.
     pub fn begin(&self, group: u32, id: u64) -> io::Result<StagedSnapshot> {
         let dir = self.dir.join(group.to_string());
         self.remove_group(group)?;
@@ -67,10 +67,10 @@ impl Staging {
         })
     }
 
-    /// Removes what is staged of a group.
+    /// Removes a group's staged snapshot.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any I/O error.
     pub fn remove_group(&self, group: u32) -> io::Result<()> {
         match fs::remove_dir_all(self.dir.join(group.to_string())) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -78,10 +78,12 @@ impl Staging {
         }
     }
 
-    /// Reads a complete snapshot again, record by record, and checks it again: the disk had it in between.
+    /// Passes each record of a staged snapshot to `take`, verifying it again in case of disk
+    /// corruption.
     ///
     /// # Errors
-    /// The file system's; [`io::ErrorKind::InvalidData`] with a [`SnapshotCorruption`]; or `take`'s.
+    /// Returns an I/O error, [`io::ErrorKind::InvalidData`] with a [`SnapshotCorruption`], or the
+    /// error from `take`.
     pub fn read<E: From<io::Error>>(
         &self,
         group: u32,
@@ -109,10 +111,10 @@ impl Staging {
 }
 
 impl StagedSnapshot {
-    /// Adds octets.
+    /// Appends bytes to the file.
     ///
     /// # Errors
-    /// The file system's: remove it then.
+    /// Returns any I/O error. The caller must then remove the snapshot.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all(bytes)?;
         self.bytes_written += bytes.len() as u64;
@@ -124,11 +126,11 @@ impl StagedSnapshot {
         Ok(())
     }
 
-    /// All is there: makes it durable, with its directories, and lets go of the page cache, so that it is read from the
-    /// disk when it is installed.
+    /// Syncs the file and its directories, and drops it from the page cache so that installation
+    /// reads from disk.
     ///
     /// # Errors
-    /// The file system's.
+    /// Returns any I/O error.
     pub fn finish(self) -> io::Result<()> {
         self.file.sync_all()?;
         #[cfg(target_os = "linux")]

@@ -1,4 +1,4 @@
-//! Snapshots that are whole, cut, flipped and mixed up.
+//! Tests with intact, truncated, corrupt and mismatched snapshots.
 
 use std::io;
 
@@ -39,7 +39,7 @@ fn encode(id: u64, records: &[Record]) -> Vec<u8> {
     encoder.take().to_vec()
 }
 
-/// What a receiver makes of it.
+/// Decodes and verifies a snapshot as a receiver would.
 fn check(id: u64, octets: Vec<u8>) -> Result<Vec<Record>, SnapshotCorruption> {
     let mut chunk = Bytes::from(octets);
     let mut checker = SnapshotDecoder::new(id);
@@ -133,7 +133,7 @@ fn staged_snapshot_is_verified_on_read() -> io::Result<()> {
     Ok(())
 }
 
-/// A snapshot of messages, each with its extents; what `places` knows of it, and its file.
+/// Stages a snapshot of the given records and returns its offset index.
 fn messages(dir: &std::path::Path, sent: &[Record]) -> SnapshotIndex {
     let staging = Staging::new(dir);
     let mut staged = staging.begin(1, 7).expect("a file");
@@ -148,8 +148,8 @@ fn messages(dir: &std::path::Path, sent: &[Record]) -> SnapshotIndex {
     places
 }
 
-/// A body rots where the checksum of the snapshot is still to be taken: all checksums are right, and it is not what the edge
-/// took.
+/// A body corrupted before the snapshot was created has valid record checksums, but does not match
+/// the edge node's digest.
 #[test]
 fn bodies_with_wrong_digest_are_rejected_before_install() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -161,7 +161,8 @@ fn bodies_with_wrong_digest_are_rejected_before_install() {
         octets: 700_000,
         data,
     };
-    // Message 1 in entry 10; message 2 in 11 and 13, of which it has a part; message 3, which is older than its entry is.
+    // Message 1 in entry 10; message 2 in 11 and 13, of which it has a part; message 3, which is
+    // older than its entry is.
     let extents: [&[(u64, u64, u64)]; 3] = [
         &[(10, 0, 700_000)],
         &[(11, 0, 700_000), (13, 5, 400)],

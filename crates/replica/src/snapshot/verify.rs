@@ -1,8 +1,9 @@
-//! A staged snapshot's bodies against the digests that edges took of them, before anything is installed: what rotted, or was
-//! mixed up, where its checksum was still taken passes every other check.
+//! Verifies a staged snapshot's bodies against the digests computed by edge nodes, before
+//! installation. No other check catches data that was corrupted before the record checksums were
+//! computed.
 //!
-//! Memory does not grow with the snapshot: of the bodies one place in a mebibyte is remembered while they come, and messages,
-//! which lie in the order of their ids, want them in about the order in which they lie.
+//! Memory use stays small: only one body offset per mebibyte is indexed, and messages, sorted by
+//! ID, refer to bodies in roughly file order.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
@@ -14,55 +15,55 @@ use super::Record;
 use super::record::{HEADER, parse};
 use crate::state::{ExpectedDigest, MESSAGES};
 
-/// Octets of bodies between two places that are remembered.
+/// Bytes of bodies between indexed offsets.
 const STRIDE: u64 = 1 << 20;
 
-/// Where things lie in a snapshot that comes in.
+/// Sparse offset index of an incoming snapshot file.
 #[derive(Debug, Default)]
 pub struct SnapshotIndex {
-    /// From the first row of a message to the end of the last.
+    /// Byte range of the message rows.
     messages: Option<(u64, u64)>,
-    /// Entry and offset of some bodies, rising.
+    /// (entry index, offset) of sampled bodies, in ascending order.
     bodies: Vec<(u64, u64)>,
     last: Option<u64>,
     end: u64,
     out_of_order: bool,
 }
 
-/// Why a snapshot's bodies are not believed.
+/// Error from verifying a snapshot's bodies.
 #[derive(Debug, thiserror::Error)]
 pub enum VerifyError {
-    /// The staged file.
+    /// The staged file cannot be read.
     #[error("the staged snapshot cannot be read: {0}")]
     Staged(#[from] io::Error),
-    /// A row, or the order of bodies.
+    /// A row is invalid or the bodies are out of order.
     #[error("{0}")]
     Malformed(&'static str),
-    /// A body.
+    /// A body does not match its digest.
     #[error(
         "the body of message {message}, from entry {index} on, is not the one that its edge took: it is damaged where this snapshot was made"
     )]
     Body {
-        /// Which message.
+        /// Message ID.
         message: mail::Ulid,
         /// Its first entry.
         index: u64,
     },
-    /// It was stopped.
+    /// Verification was cancelled because the node is shutting down.
     #[error("this node ends")]
     Ends,
     /// A body that a message refers to did not come.
     #[error("the snapshot has no body for entry {index} of message {message}")]
     Missing {
-        /// Which message.
+        /// Message ID.
         message: mail::Ulid,
-        /// Which entry.
+        /// Raft index of the missing entry.
         index: u64,
     },
 }
 
 impl SnapshotIndex {
-    /// The next record, which ends at this offset.
+    /// Indexes the next record, which ends at offset `end`.
     pub fn add(&mut self, record: &Record, end: u64) {
         let begin = std::mem::replace(&mut self.end, end);
         match record {
@@ -84,10 +85,11 @@ impl SnapshotIndex {
         }
     }
 
-    /// Compares every message of the staged file at `path`, whose records were checked as they came.
+    /// Verifies the digest of every message in the staged file at `path`, whose record checksums
+    /// were already checked.
     ///
     /// # Errors
-    /// [`VerifyError`]: nothing of this snapshot may be used, or `is_cancelled` said that there is no time for it.
+    /// Returns [`VerifyError`] if the snapshot is unusable or `is_cancelled` cancels the check.
     pub fn verify(&self, path: &Path, is_cancelled: impl Fn() -> bool) -> Result<(), VerifyError> {
         if self.out_of_order {
             return Err(VerifyError::Malformed("its bodies are not in order"));
@@ -163,7 +165,7 @@ impl Reader {
     }
 }
 
-/// Bodies by entry, a stretch of them at a time.
+/// Looks up bodies by entry index, caching one indexed range at a time.
 struct Bodies<'a> {
     places: &'a SnapshotIndex,
     file: Reader,

@@ -1,5 +1,5 @@
-//! Where this replica's bodies lie, and what of each segment of the log is still needed. Local: replicas may keep the
-//! same body in different segments.
+//! Tracks body locations and the live data in each log segment. This is local state: replicas may
+//! keep the same body in different segments.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,11 +9,11 @@ use wal::Location;
 use super::codec::{Reader, Row, put_number};
 use super::table::OverlayTable;
 
-/// What a segment holds that is referred to.
+/// The amount of referenced data in a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SegmentLiveData {
-    /// Octets of the data of these entries: of reports that came in one entry, all as long as one lives, because the
-    /// entry is copied whole.
+    /// Data bytes of the live entries. An entry holding several DSNs counts in full while any is
+    /// live, because it is copied whole.
     pub bytes: u64,
     /// Entries with a live extent.
     pub count: u64,
@@ -43,9 +43,9 @@ impl Row for SegmentLiveData {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct LiveBody {
     pub(super) location: Location,
-    /// Live extents: the reports of one Settle are several.
+    /// Number of live extents. A settle entry has one for each DSN.
     pub(super) extents: u32,
-    /// Their octets.
+    /// Total bytes of the live extents.
     pub(super) bytes: u64,
 }
 
@@ -83,7 +83,7 @@ impl Row for LiveBody {
 /// The tables `loc` and `seg` of one group.
 pub(super) struct Bodies {
     pub(super) kept: OverlayTable<u64, LiveBody>,
-    /// One a segment of the log that holds something: a few hundred at the most for a full disk.
+    /// Live data by segment. At most a few hundred entries for a full disk.
     pub(super) segments: BTreeMap<u64, SegmentLiveData>,
     changed: BTreeSet<u64>,
 }
@@ -100,7 +100,8 @@ impl Bodies {
         }
     }
 
-    /// The segments whose counts changed since the last call; `None`: nothing is needed of it any more.
+    /// Returns the segments whose counts changed since the last call, with `None` for those now
+    /// dead.
     pub(super) fn take_changed(&mut self) -> Vec<(u64, Option<SegmentLiveData>)> {
         let changed = std::mem::take(&mut self.changed);
         changed

@@ -1,23 +1,23 @@
-//! The words of a row on disk: numbers as LEB128, texts with their length before them.
+//! On-disk row encoding: LEB128 numbers and length-prefixed strings.
 
 use std::sync::Arc;
 
-/// First octet of each row: how it is written.
+/// Format version, stored in the first byte of each row.
 const ROW_VERSION: u8 = 1;
 
 /// A value that a table can hold.
 pub(super) trait Row: Sized + Send + Sync {
-    /// Appends its octets.
+    /// Appends the encoded value to `out`.
     fn write(&self, out: &mut Vec<u8>);
-    /// The reverse; `None` for anything else.
+    /// Decodes a value, or returns `None` if the input is invalid.
     fn read(from: &mut Reader<'_>) -> Option<Self>;
-    /// About how much memory it takes beyond its own struct, bytes.
+    /// Returns the approximate heap usage in bytes.
     fn weight(&self) -> usize {
         0
     }
 }
 
-/// A whole row, with its version.
+/// Encodes a row, prefixed with the format version.
 pub(super) fn encode(row: &impl Row) -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
     out.push(ROW_VERSION);
@@ -26,7 +26,7 @@ pub(super) fn encode(row: &impl Row) -> Vec<u8> {
     out
 }
 
-/// The reverse of [`encode`]. Octets that are left over are refused: they would be of a version that is not known.
+/// Inverse of [`encode`]. Trailing bytes are rejected, since they imply an unknown version.
 pub(super) fn decode<R: Row>(bytes: &[u8]) -> Option<R> {
     let mut from = Reader(bytes);
     if from.byte()? != ROW_VERSION {
@@ -57,7 +57,7 @@ pub(super) fn put_text(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(text.as_bytes());
 }
 
-/// What is left to read.
+/// A cursor over the undecoded bytes.
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -108,7 +108,7 @@ impl<'a> Reader<'a> {
         self.str().map(Arc::from)
     }
 
-    /// Text up to the NUL that ends it within a key.
+    /// Reads a NUL-terminated string from a key.
     pub(super) fn until_nul(&mut self) -> Option<&'a str> {
         let end = self.0.iter().position(|b| *b == 0)?;
         let text = std::str::from_utf8(self.bytes(end)?).ok()?;

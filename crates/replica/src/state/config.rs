@@ -1,4 +1,5 @@
-//! The control group's documents and writers, each a row of its own: in parts, since rows are short.
+//! Stores the control group's config documents and writers, split into parts to fit the row size
+//! limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,12 +9,12 @@ use queue::Table;
 use super::codec::{Reader, Row};
 use super::group::GroupState;
 
-/// Octets of a part, so that rows stay below [`super::ROW_MAX`].
+/// Size of a part in bytes, chosen to keep rows below [`super::ROW_MAX`].
 const PART: usize = 2048;
 /// Parts that are read at once.
 const PAGE: usize = 1_000;
 
-/// What a row is of.
+/// The kind of value in a config row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum ConfigRow {
     /// A document, by its key.
@@ -31,16 +32,16 @@ impl ConfigRow {
     }
 }
 
-/// A part of a row.
+/// Key of one part of a config row.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct ConfigKey {
     pub(super) kind: u8,
-    /// Without a NUL: the door sees to it.
+    /// Contains no NUL; request validation ensures this.
     pub(super) name: Arc<str>,
     pub(super) part: u16,
 }
 
-/// Its octets.
+/// The bytes of one part of a config row.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) struct Part(Box<[u8]>);
 
@@ -71,7 +72,7 @@ impl GroupState {
             self.config.put(key(next), Part(part.into()));
             next += 1;
         }
-        // What a longer one left.
+        // Delete the parts left over from a longer value.
         while self.config.get(&key(next)).is_some() {
             self.config.delete(&key(next));
             next += 1;

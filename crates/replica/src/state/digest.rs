@@ -1,9 +1,9 @@
-//! The digest of some rows, so that replicas can be compared at one index of the log.
+//! Row digests for comparing replicas at a log index.
 //!
-//! Replicas that applied the same entries have the same rows, whatever their disks look like. What is local (`loc`,
-//! `seg`) is left out. A digest covers a bounded number of rows, from where the one before it ended: it is computed
-//! between two entries, so that every replica sees the same rows, and some hundred rows keep the group's apply from
-//! waiting for more than a few milliseconds. A pass over all rows is many entries.
+//! Replicas that applied the same entries have the same rows. Local tables (`loc`, `seg`) are
+//! excluded. Each digest covers a bounded number of rows, continuing where the previous one ended.
+//! It is computed between two entries so that every replica sees the same rows, and a few hundred
+//! rows delay apply by only a few milliseconds. A full pass takes many entries.
 
 use mail::Digest;
 use mail::Digester;
@@ -12,22 +12,22 @@ use queue::{Rows, Table};
 use super::codec::{self, Reader, Row};
 use super::key::Key;
 
-/// Rows of one digest at most, whatever an entry says: about 5 ms of apply.
+/// Maximum rows per digest, regardless of what the entry requests: about 5 ms of apply time.
 pub const DIGEST_ROWS_MAX: u32 = 2_000;
 
-/// The digest of some rows.
+/// The digest of a range of rows.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RangeDigest {
-    /// Of keys and rows, as they are on disk.
+    /// Digest of the keys and rows in their on-disk encoding.
     pub digest: Digest,
-    /// Where the next one begins; empty: this was the end of a pass.
+    /// Cursor for the next digest. Empty at the end of a pass.
     pub next: Vec<u8>,
     /// How many rows it covers.
     pub rows: u32,
 }
 
-/// The digest of up to `limit` rows after `from` (empty, or what is no place at all: from the first), and of the shard's
-/// one row.
+/// Computes the digest of the shard row and up to `limit` rows after the cursor `from`. An empty or
+/// invalid cursor starts at the first row.
 pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> RangeDigest {
     let mut walk = RowHasher {
         digester: Digester::default(),
@@ -39,7 +39,8 @@ pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> RangeDigest {
     };
     let limit = walk.left;
     walk.add(&codec::encode(&rows.shard()));
-    // The order is part of the format: it may only be added to, with a version of the state machine.
+    // The order is part of the format: it may only be added to, with a version of the state
+    // machine.
     let over = walk.hash_table(rows.messages())
         && walk.hash_table(rows.items())
         && walk.hash_table(rows.recipients())
@@ -67,7 +68,7 @@ pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> RangeDigest {
 
 struct RowHasher<'a> {
     digester: Digester,
-    /// Number of the table, and the key of the last row of the digest before.
+    /// Cursor: the table number and the key of the previous digest's last row.
     from: &'a [u8],
     table: u8,
     left: u32,
@@ -81,7 +82,7 @@ impl RowHasher<'_> {
         self.digester.update(encoded);
     }
 
-    /// Takes what may still be taken of a table; `true`: all of it.
+    /// Hashes a table's rows up to the remaining limit. Returns `true` if the table is finished.
     fn hash_table<K: Key, V: Row>(&mut self, table: &mut dyn Table<K, V>) -> bool {
         let number = self.table;
         self.table += 1;
@@ -95,7 +96,8 @@ impl RowHasher<'_> {
                 K::read(&mut key).filter(|_| key.0.is_empty())
             })
             .flatten();
-        // One more than wanted: the row at `after` may still be there, or the page shows that there are others.
+        // One more than wanted: the row at `after` may still be there, or the page shows that there
+        // are others.
         let page = table.range(after.as_ref(), self.left as usize + 2);
         for (key, row) in page {
             if Some(&key) == after.as_ref() {

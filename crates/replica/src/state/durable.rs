@@ -1,4 +1,4 @@
-//! What of the state is durable: told to whoever asks from other threads than the one that applies.
+//! Summary of the durable state, shared with threads other than the apply thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,35 +7,37 @@ use queue::control::group_of;
 
 use super::bodies::SegmentLiveData;
 
-/// What is durable.
+/// Per-replica state as of the last durable flush.
 #[derive(Default)]
 pub(super) struct DurableSummary {
     pub(super) applied: BTreeMap<u32, u64>,
     pub(super) segments: BTreeMap<u32, BTreeMap<u64, SegmentLiveData>>,
-    /// Where the rows of a group lie, if not under its own number (see [`super::import`]).
+    /// Key prefix of each group whose rows are not stored under its own number (see
+    /// [`super::import`]).
     pub(super) slots: BTreeMap<u32, u32>,
-    /// Of which rows are being flushed: what fjall shows of them may be newer than what is said here.
+    /// Groups being flushed. fjall may already show newer rows for them than this summary.
     pub(super) flushing: BTreeSet<u32>,
 }
 
 impl DurableSummary {
-    /// It is changed by assignments that cannot stop half way, so a panic elsewhere leaves it usable.
+    /// Locks the state, ignoring poisoning. Updates are simple assignments, so a panic cannot leave
+    /// it inconsistent.
     pub(super) fn lock(shared: &Mutex<DurableSummary>) -> MutexGuard<'_, DurableSummary> {
         shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The first octets of the keys of a group's rows.
+    /// Returns the key prefix of a group's rows.
     pub(super) fn slot(&self, group: u32) -> u32 {
         self.slots.get(&group).copied().unwrap_or(group)
     }
 
-    /// The same, of a replica that is not gone and of which a flush was durable.
+    /// Returns a replica's key prefix, if it still exists and has a durable flush.
     pub(super) fn slot_if_here(&self, replica: u32) -> Option<u32> {
         let here = self.applied.contains_key(&replica);
         here.then(|| self.slot(replica))
     }
 
-    /// Of the replicas that this node has or had of a group, the last one that has rows.
+    /// Returns this node's newest replica of `group` that has rows.
     pub(super) fn replica_of(&self, group: u32) -> Option<u32> {
         let replicas = self.applied.keys().copied();
         replicas.filter(|replica| group_of(*replica) == group).max()

@@ -1,9 +1,9 @@
-//! What can go wrong, by what is to be done.
+//! Metadata store errors, classified by the required response.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why the metadata store cannot go on.
+/// An error that stops the metadata store.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum StoreError {
     /// The file system is full.
@@ -11,13 +11,14 @@ pub enum StoreError {
         "the metadata store has no space left ({0}): it is closed and opened again until there is some; free space"
     )]
     NoSpace(String),
-    /// A write or sync failed. Nothing may be tried again: a page that failed to sync counts as clean.
+    /// A write or sync failed. It must not be retried, because the OS marks pages clean after a
+    /// failed sync.
     #[error(
         "the metadata store failed ({0}): this replica node stops; look at the disk, then start it again. When it stops \
          at the same place again, remove this node and add a new node id on an empty directory"
     )]
     Fatal(String),
-    /// Another process has it.
+    /// Another process holds the store's lock.
     #[error("{0} is in use by another process: stop that one, or use another data directory")]
     InUse(PathBuf),
     /// What was durable cannot be read any more.
@@ -26,15 +27,15 @@ pub enum StoreError {
          groups and start it with an empty data directory under a new node id"
     )]
     Lost {
-        /// Where.
+        /// The store's directory.
         dir: PathBuf,
-        /// What was found.
+        /// The underlying error.
         reason: String,
     },
 }
 
 impl StoreError {
-    /// The error of an operation on an open database.
+    /// Classifies an error from an operation on an open database.
     pub(super) fn from_fjall(error: fjall::Error) -> StoreError {
         if matches!(error, fjall::Error::Poisoned)
             && let Some(cause) = super::poison_cause()
@@ -53,8 +54,8 @@ impl StoreError {
             (fjall::Error::Locked, _) => StoreError::InUse(dir.to_owned()),
             (fjall::Error::Poisoned, _) => StoreError::from_fjall(fjall::Error::Poisoned),
             (_, Some(io)) if is_full(io) => StoreError::NoSpace(error.to_string()),
-            // A file that is missing, too short or not what was written is a part of the database that is gone; other I/O
-            // errors may pass.
+            // A missing, truncated or corrupt file means data loss. Other I/O errors may be
+            // transient.
             (_, Some(io)) if !is_loss(io) => StoreError::Fatal(error.to_string()),
             _ => StoreError::Lost {
                 dir: dir.to_owned(),

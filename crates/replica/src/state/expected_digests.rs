@@ -1,6 +1,6 @@
-//! What the edges took of bodies: the digest in a message's row, and the octets of the log that it is of. Whoever brings a
-//! body from elsewhere (a snapshot, a repair) compares it with that, end to end; checksums on the way only say that
-//! nothing changed since they were taken.
+//! Body digests computed by edge nodes, with the log extents they cover. Bodies received in a
+//! snapshot or repair are verified end to end against these, since transport checksums only detect
+//! changes after they were computed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,22 +11,23 @@ use queue::{Extent, Message};
 use super::index::StoredBodies;
 use super::{StoreError, codec};
 
-/// Messages that a walk through all of them passes between two looks at whether the node ends.
+/// Messages scanned between shutdown checks.
 const CANCEL_CHECK_INTERVAL: usize = 4096;
 
-/// A message's digest and where its octets are.
+/// A message's body digest and the log extents that hold the body.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ExpectedDigest {
-    /// Which.
+    /// Message ID.
     pub message: Ulid,
-    /// As the edge took it.
+    /// The digest computed by the edge node.
     pub digest: BodyDigest,
-    /// In order.
+    /// The body's extents, in order.
     pub extents: Vec<Extent>,
 }
 
 impl ExpectedDigest {
-    /// From a row of the table of messages, its key without the group's part. `None`: this program cannot read it.
+    /// Decodes a row of the messages table, whose key has no group prefix. Returns `None` if it is
+    /// invalid.
     pub fn from_row(key: &[u8], value: &[u8]) -> Option<ExpectedDigest> {
         let message: Message = codec::decode(value)?;
         Some(ExpectedDigest {
@@ -36,10 +37,10 @@ impl ExpectedDigest {
         })
     }
 
-    /// Whether its octets are those that the edge took. `data` gives an entry's data.
+    /// Returns whether the body matches the digest. `data` returns the data of an entry.
     ///
     /// # Errors
-    /// Those of `data`.
+    /// Propagates errors from `data`.
     pub fn verify<E>(&self, mut data: impl FnMut(u64) -> Result<Bytes, E>) -> Result<bool, E> {
         let mut check = BodyVerifier::new(self.digest);
         for extent in &self.extents {
@@ -58,11 +59,12 @@ impl ExpectedDigest {
 }
 
 impl StoredBodies {
-    /// The messages that refer to any of these entries, by (replica, index), as of the last durable flush. There is no table
-    /// of them by entry, so all messages of these replicas are passed by: for repairs only. `is_cancelled` stops it.
+    /// Returns the messages that refer to any of the `wanted` (replica, index) entries, as of the
+    /// last durable flush. This scans all messages of those replicas, so use it only for repairs.
+    /// `is_cancelled` cancels the scan.
     ///
     /// # Errors
-    /// The store cannot be read.
+    /// Fails if the store cannot be read.
     pub fn expected_digests(
         &self,
         wanted: &BTreeSet<(u32, u64)>,

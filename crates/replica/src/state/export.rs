@@ -1,4 +1,5 @@
-//! The rows of a group as of its last flush, for a snapshot. They are read by fjall's MVCC while flushes go on.
+//! The rows of a group as of its last flush, for a snapshot. They are read by fjall's MVCC while
+//! flushes go on.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,7 +17,8 @@ use super::store::{
 };
 use super::{Store, StoreError};
 
-/// A group's rows at one index. fjall keeps what it replaces meanwhile, so it should not live for hours.
+/// A consistent view of a group's rows at one index. fjall retains overwritten versions while it
+/// exists, so do not hold it for hours.
 pub struct Export {
     snapshot: fjall::Snapshot,
     keyspaces: Keyspaces,
@@ -24,11 +26,11 @@ pub struct Export {
     slot: u32,
     /// Index and term of the last entry that the rows contain.
     pub applied: (u64, u64),
-    /// The members as of then, as the driver encoded them; empty: the first ones.
+    /// Membership at that index, as encoded by the driver. Empty means the initial membership.
     pub conf_state: Bytes,
-    /// Octets of live bodies.
+    /// Total bytes of live bodies.
     pub body_bytes: u64,
-    /// The log's segments in which they lie.
+    /// Log segments that contain the live bodies.
     pub segments: BTreeSet<u64>,
 }
 
@@ -46,21 +48,22 @@ impl fmt::Debug for Export {
 pub struct ExportedBody {
     /// Raft index of the entry that brought it.
     pub index: u64,
-    /// Where this replica has it.
+    /// Location in this replica's log.
     pub location: Location,
     /// Live extents.
     pub extents: u32,
-    /// Their octets.
+    /// Total bytes of the live extents.
     pub bytes: u64,
 }
 
 impl Store {
-    /// What is durable of a group now; `None`: nothing yet, or a flush of it is under way: its rows may be visible already,
-    /// and name segments that are not known here yet and would not be pinned. Pin its segments before anything else is
-    /// flushed.
+    /// Exports a group's durable state. Pin its segments before the next flush.
+    ///
+    /// Returns `None` if nothing is durable yet, or during a flush, whose rows may already be
+    /// visible and refer to segments that would not be pinned.
     ///
     /// # Errors
-    /// [`StoreError`] when the small values cannot be read.
+    /// Returns [`StoreError`] if the group's fixed values cannot be read.
     pub fn export(&self, group: u32) -> Result<Option<Export>, StoreError> {
         if self.is_flushing(group) {
             return Ok(None);
@@ -93,10 +96,10 @@ impl Store {
 }
 
 impl Export {
-    /// Gives every replicated row: number of the table, key without the group's part, value. `take` stops it by `Err`.
+    /// Calls `take` with the table number, unprefixed key and value of every replicated row.
     ///
     /// # Errors
-    /// Of the store, or `take`'s.
+    /// Stops at the first error from the store or `take`.
     pub fn rows<E: From<StoreError>>(
         &self,
         mut take: impl FnMut(u8, &[u8], &[u8]) -> Result<(), E>,
@@ -120,10 +123,10 @@ impl Export {
         Ok(())
     }
 
-    /// Gives every live body, by index: about the order in which they lie in the log.
+    /// Calls `take` for every live body in index order, which is roughly log order.
     ///
     /// # Errors
-    /// Of the store, or `take`'s.
+    /// Stops at the first error from the store or `take`.
     pub fn bodies<E: From<StoreError>>(
         &self,
         mut take: impl FnMut(ExportedBody) -> Result<(), E>,

@@ -1,4 +1,4 @@
-//! A flush: what the groups changed in one window, in one batch.
+//! Writes all groups' changes since the last flush in one batch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,20 +14,20 @@ use super::keyspaces::Keyspaces;
 use super::store;
 use super::table::Frozen;
 
-/// What one group changed.
+/// One group's changes, frozen for a flush.
 pub(super) struct FrozenGroup {
     pub(super) group: u32,
-    /// The first octets of its rows' keys.
+    /// Key prefix of the group's rows.
     pub(super) slot: u32,
     pub(super) fixed: FixedValues,
     pub(super) layers: Vec<(Keyspace, Arc<dyn Frozen>)>,
     pub(super) changed_segments: Vec<(u64, Option<SegmentLiveData>)>,
-    /// All, for [`super::Store::segments_live`].
+    /// Live data of all the group's segments, for [`super::Store::segments_live`].
     pub(super) segments: BTreeMap<u64, SegmentLiveData>,
 }
 
-/// Frozen overlays, ready to be written by a helper thread. Dropped without [`Flush::run`] it is lost: close the store
-/// then, as after an error.
+/// Frozen overlays, ready to be written by a helper thread. Dropped without [`Flush::run`] it is
+/// lost: close the store then, as after an error.
 #[must_use]
 pub struct Flush {
     pub(super) database: Database,
@@ -45,16 +45,16 @@ pub struct CompletedFlush {
 }
 
 impl Flush {
-    /// Encodes, writes and syncs; takes milliseconds, or longer when fjall stalls. Nothing is visible before it is
-    /// durable.
+    /// Encodes, writes and syncs; takes milliseconds, or longer when fjall stalls. Nothing is
+    /// visible before it is durable.
     ///
     /// # Errors
-    /// [`StoreError::NoSpace`] or [`StoreError::Fatal`]; either way the store is of no use any more (fjall refuses
-    /// writes after a failed one) and must be closed.
+    /// [`StoreError::NoSpace`] or [`StoreError::Fatal`]; either way the store is of no use any more
+    /// (fjall refuses writes after a failed one) and must be closed.
     pub fn run(self) -> Result<CompletedFlush, StoreError> {
         let mut batch = self.database.batch().durability(Some(PersistMode::SyncAll));
         let mut rows = 0;
-        // The applied index first: by that a start knows a flush (see `journal`).
+        // Write the applied index first: startup recognizes a flush by it (see `journal`).
         for frozen in &self.groups {
             rows += frozen.encode_rest(&self.keyspaces, &mut batch);
             for (keyspace, layer) in &frozen.layers {

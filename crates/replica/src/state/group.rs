@@ -20,25 +20,26 @@ use super::keyspaces::Keyspaces;
 use super::shared::Shared;
 use super::table::{Kinship, OverlayTable};
 
-/// The small values of a group, kept in memory whole.
+/// A group's singleton values, always held in memory.
 #[derive(Clone, Default, Debug)]
 pub(super) struct FixedValues {
     pub(super) applied: (u64, u64),
     pub(super) conf_state: Bytes,
     pub(super) blob: Bytes,
-    /// `blob` differs from what was frozen last; it may be long, so only then it is written.
+    /// Whether `blob` changed since the last freeze. It can be large, so it is written only then.
     pub(super) blob_changed: bool,
     pub(super) shard: ShardState,
 }
 
-/// The rows of one replica. Owned by the one thread that applies the group's entries; `Send`, not `Sync`.
+/// The rows of one replica. Owned by the one thread that applies the group's entries; `Send`, not
+/// `Sync`.
 pub struct GroupState {
     group: u32,
-    /// The first octets of its keys: its number, until a snapshot brings other rows.
+    /// Key prefix of the group's rows: the group number, until a snapshot replaces them.
     slot: u32,
     shared: Arc<Shared>,
     fixed: FixedValues,
-    /// `fixed` differs from what was frozen last.
+    /// Whether `fixed` changed since the last freeze.
     changed: bool,
     /// A flush of this group is under way.
     flushing: bool,
@@ -56,7 +57,7 @@ pub struct GroupState {
     timers: OverlayTable<TimerKey, ()>,
     pub(super) records: OverlayTable<Bytes, Record>,
     record_expiries: OverlayTable<(RecordExpiry, Bytes), ()>,
-    /// Of the control group only.
+    /// Used only by the control group.
     pub(super) config: OverlayTable<ConfigKey, Part>,
     bodies: Bodies,
 }
@@ -69,7 +70,7 @@ impl GroupState {
         segments: BTreeMap<u64, SegmentLiveData>,
     ) -> GroupState {
         let shared = Arc::new(Shared::default());
-        /// One table; a macro, as each has types of its own.
+        /// Creates one table. This is a macro because each table has different types.
         macro_rules! table {
             ($keyspace:ident, $kinship:ident) => {
                 OverlayTable::new(
@@ -107,7 +108,7 @@ impl GroupState {
         }
     }
 
-    /// Its number: 0 is the control group, shard s is s + 1.
+    /// Returns the group number: 0 is the control group, and shard s is s + 1.
     pub fn group(&self) -> u32 {
         self.group
     }
@@ -117,7 +118,8 @@ impl GroupState {
         self.fixed.applied
     }
 
-    /// To be called after each applied entry, also an empty one, and before the next [`super::Store::freeze`].
+    /// Records the last applied entry. Call this after every entry, including empty ones, and
+    /// before the next [`super::Store::freeze`].
     pub fn set_applied(&mut self, index: u64, term: u64) {
         debug_assert!(
             index >= self.fixed.applied.0,
@@ -127,51 +129,54 @@ impl GroupState {
         self.changed = true;
     }
 
-    /// Raft's ConfState as the driver encoded it; empty: none yet.
+    /// Returns the Raft `ConfState` as encoded by the driver, or empty if none is set.
     pub fn conf_state(&self) -> Bytes {
         self.fixed.conf_state.clone()
     }
 
-    /// Writes it, with the entry that changed it: call [`GroupState::set_applied`] before the next freeze.
+    /// Sets the encoded `ConfState`. Call [`GroupState::set_applied`] for the entry that changed it
+    /// before the next freeze.
     pub fn set_conf_state(&mut self, conf_state: Bytes) {
         self.fixed.conf_state = conf_state;
         self.changed = true;
     }
 
-    /// The control group's state as its core encoded it; empty: none yet.
+    /// Returns the control group's encoded state, or empty if none is set.
     pub fn blob(&self) -> Bytes {
         self.fixed.blob.clone()
     }
 
-    /// Writes it. It is written whole at each flush in which it changed: meant for some hundred KiB at the most.
+    /// Sets the control group's encoded state. Every flush after a change rewrites it in full, so
+    /// keep it to a few hundred KiB.
     pub fn set_blob(&mut self, blob: Bytes) {
         self.fixed.blob = blob;
         self.fixed.blob_changed = true;
         self.changed = true;
     }
 
-    /// Where the entry at `index` lies, while an extent of its data is kept.
+    /// Returns the location of the entry at `index`, if any of its data is live.
     pub fn locate(&self, index: u64) -> Option<Location> {
         self.bodies.kept.get(&index).map(|kept| kept.location)
     }
 
-    /// `Effect::BodyKept`: the entry at `extent.index` lies at `location`.
+    /// Handles `Effect::BodyKept` for the entry at `extent.index`, which is stored at `location`.
     pub fn body_kept(&mut self, extent: Extent, location: Location) {
         self.bodies.keep(extent, location);
     }
 
-    /// `Effect::BodyDropped`.
+    /// Handles `Effect::BodyDropped`.
     pub fn body_dropped(&mut self, extent: Extent) {
         self.bodies.drop(extent);
     }
 
-    /// GC copied a body. False: it is gone or elsewhere meanwhile, and the copy is garbage.
+    /// Updates a body's location after a garbage collection copy. Returns `false` if the body was
+    /// dropped or moved meanwhile, making the copy garbage.
     pub fn relocate(&mut self, index: u64, from: Location, to: Location) -> bool {
         self.changed = true;
         self.bodies.relocate(index, from, to)
     }
 
-    /// At most `limit` entries with kept bodies, from `index` on: what GC looks through.
+    /// Returns up to `limit` entries with live bodies, starting at `index`, for garbage collection.
     pub fn live_bodies_from(&self, index: u64, limit: usize) -> Vec<(u64, Location)> {
         let rows = self.bodies.kept.range(Some(&index), limit);
         rows.into_iter()
@@ -179,19 +184,20 @@ impl GroupState {
             .collect()
     }
 
-    /// What this group needs of each segment, as of the last applied entry (not durable yet: see
-    /// [`super::Store::segments_live`]).
+    /// Returns this group's live data per segment as of the last applied entry. For the durable
+    /// values, see [`super::Store::segments_live`].
     pub fn segments(&self) -> &BTreeMap<u64, SegmentLiveData> {
         &self.bodies.segments
     }
 
-    /// The first error of a read. Once there is one, what this group read since is not to be believed: stop the
-    /// replica node, answer nobody. A flush leaves the group out.
+    /// Returns the first read error. Later reads are unreliable, so the caller must stop the
+    /// replica node without responding to any request. Flushes skip the group.
     pub fn error(&self) -> Option<StoreError> {
         self.shared.error()
     }
 
-    /// Estimate of the overlay's memory, bytes (compare the sum over the groups with [`super::FLUSH_BYTES`]).
+    /// Estimate of the overlay's memory, bytes (compare the sum over the groups with
+    /// [`super::FLUSH_BYTES`]).
     pub fn overlay_bytes(&self) -> usize {
         self.messages.bytes()
             + self.items.bytes()
@@ -216,7 +222,8 @@ impl GroupState {
         self.flushing
     }
 
-    /// The overlay for the flush; `None`: nothing changed, or the group has failed.
+    /// Freezes the overlay for a flush. Returns `None` if nothing changed or the group has a read
+    /// error.
     pub(super) fn freeze(&mut self) -> Option<FrozenGroup> {
         if self.shared.error().is_some() {
             return None;
@@ -278,7 +285,7 @@ impl GroupState {
         self.bodies.kept.drop_read_cache();
     }
 
-    /// What was frozen is durable.
+    /// Drops the frozen overlays once they are durable.
     pub(super) fn thaw(&mut self) {
         self.flushing = false;
         self.messages.thaw();

@@ -1,10 +1,11 @@
-//! Another replica's rows in place of a group's own: staged where nothing sees them, then switched in one batch.
+//! Imports a snapshot's rows: they are staged invisibly, then replace the group's rows in one
+//! batch.
 //!
-//! The keys of a replica's rows begin with its *slot*: its number at first, another one after each snapshot. An import
-//! writes into a new slot, which stands as garbage until the last batch takes that mark away, gives it to the old slot,
-//! and replaces the small values (applied index, members). A crash before that batch leaves the old rows as they were and
-//! garbage to be removed; after it, the new rows and the old ones as garbage. So nothing is ever merged, and no row of a
-//! big state needs to be written twice.
+//! A replica's keys begin with its *slot*, a prefix that starts as its number and changes with each
+//! snapshot. An import writes to a new slot that is marked as garbage. The final batch moves that
+//! mark to the old slot and replaces the fixed values (applied index, members). A crash at any
+//! point leaves one complete set of rows plus removable garbage. Rows are never merged or written
+//! twice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,31 +25,32 @@ use super::store::{
 };
 use super::{Store, StoreError};
 
-/// Octets of rows in one batch: some milliseconds for everybody else who writes.
+/// Bytes of rows per batch. Blocks other writers for a few milliseconds.
 const BATCH_BYTES: usize = 1 << 20;
 
 /// Rows that are removed in one batch.
 const CLEAN_ROWS: usize = 2048;
 
-/// Slots that came with a snapshot: never the number of a replica (see [`queue::control::log_group`]), which is the slot
-/// that a replica begins with.
+/// Flag bit of slots created by a snapshot. It keeps them distinct from initial slots, which are
+/// replica numbers (see [`queue::control::log_group`]).
 const SNAPSHOT_SLOT_FLAG: u32 = 1 << 31;
 
-/// Below that mark a slot counts the snapshots, of all replicas that this node ever had of the group; its lower half is
-/// the group.
+/// Bit position of the epoch in a snapshot slot. The epoch counts the group's snapshots across all
+/// its replicas on this node. The low 16 bits hold the group.
 const EPOCH_SHIFT: u32 = 16;
 
 /// See [`EPOCH_SHIFT`].
 const EPOCH_MAX: u32 = 0x7fff;
 
-/// Begins imports from any thread.
+/// Starts snapshot imports. Usable from any thread.
 #[derive(Clone)]
 pub struct Importer {
     database: Database,
     keyspaces: Keyspaces,
 }
 
-/// An import under way. Dropped without [`Import::switch`] it leaves garbage, which the next [`Cleaner`] removes.
+/// An import under way. Dropped without [`Import::switch`] it leaves garbage, which the next
+/// [`Cleaner`] removes.
 pub struct Import {
     importer: Importer,
     group: u32,
@@ -71,22 +73,22 @@ pub struct CompletedImport {
 }
 
 impl CompletedImport {
-    /// Whose rows they are now, as the log calls it.
+    /// Returns the log ID of the replica that now owns the rows.
     pub fn replica(&self) -> u32 {
         self.group
     }
 }
 
-/// Removes rows that belong to nobody.
+/// Removes the rows of slots marked as garbage.
 pub struct Cleaner {
     importer: Importer,
     stop: Arc<AtomicBool>,
-    /// The keys that mark them.
+    /// Keys of the garbage markers.
     marks: Vec<fjall::UserKey>,
 }
 
 impl Store {
-    /// To begin imports with.
+    /// Returns a handle for starting snapshot imports.
     pub fn importer(&self) -> Importer {
         Importer {
             database: self.database.clone(),
@@ -94,11 +96,11 @@ impl Store {
         }
     }
 
-    /// Index and term of the snapshot whose rows these are, if one was ever installed: where the log ends before it, a
-    /// crash came between rows and log.
+    /// Returns the index and term of the last installed snapshot, if any. A log that ends before it
+    /// means a crash occurred between switching the rows and resetting the log.
     ///
     /// # Errors
-    /// [`StoreError`] when the value cannot be read.
+    /// [`StoreError`] if the value cannot be read.
     pub fn installed(&self, group: u32) -> Result<Option<(u64, u64)>, StoreError> {
         let key = tagged_key(group, FIXED_INSTALLED);
         let value = self
@@ -129,7 +131,7 @@ impl Importer {
         let table = &self.keyspaces.fixed;
         let mut old = group;
         let mut highest = 0;
-        // Replicas of the same group that are gone may still have rows.
+        // Removed replicas of the same group may still have rows.
         for guard in table.iter() {
             let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
             let Some((of, tag)) = fixed_key(&key) else {
@@ -150,7 +152,8 @@ impl Importer {
                 highest = highest.max(slot >> EPOCH_SHIFT & EPOCH_MAX);
             }
         }
-        // 32,767 snapshots of one group on one disk; then the numbers begin again, and what had them is long gone.
+        // The epoch wraps after 32,767 snapshots of one group on one disk. The old slots are long
+        // gone by then.
         let epoch = (highest + 1) & EPOCH_MAX;
         let new = SNAPSHOT_SLOT_FLAG | epoch.max(1) << EPOCH_SHIFT | group_of(group);
         let mut batch = self.batch().durability(Some(PersistMode::SyncAll));
@@ -174,10 +177,10 @@ impl Importer {
 }
 
 impl Import {
-    /// A replicated row, as [`super::Export::rows`] gave it.
+    /// Adds a replicated row from [`super::Export::rows`].
     ///
     /// # Errors
-    /// [`StoreError`]; [`StoreError::Fatal`] also for a table that this program does not know.
+    /// [`StoreError`], including [`StoreError::Fatal`] for an unknown table.
     pub fn row(&mut self, table: u8, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         if table == 0 {
             self.fixed.push((key.to_vec(), value.to_vec()));
@@ -197,7 +200,7 @@ impl Import {
         self.commit_if_long()
     }
 
-    /// A live body, and where it lies now.
+    /// Adds a live body with its location in the local log.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -210,7 +213,7 @@ impl Import {
     ) -> Result<(), StoreError> {
         let live = self.segments.entry(location.segment).or_default();
         live.count += 1;
-        // The whole entry, as for every other body: it is copied whole.
+        // Count the whole entry, since garbage collection copies it whole.
         live.bytes += u64::from(location.data_len);
         let row = codec::encode(&LiveBody {
             location,
@@ -230,17 +233,19 @@ impl Import {
         self.commit()
     }
 
-    /// Nothing of it is visible, so nothing needs to be durable before the switch.
+    /// Commits the batch without syncing. Staged rows need not be durable before the switch.
     fn commit(&mut self) -> Result<(), StoreError> {
         self.batch_bytes = 0;
         let batch = std::mem::replace(&mut self.batch, self.importer.batch());
         batch.commit().map_err(StoreError::from_fjall)
     }
 
-    /// The rows must be those of this entry. Makes them the group's, durably.
+    /// Durably replaces the group's rows with the imported ones, which must reflect entry
+    /// `applied`.
     ///
     /// # Errors
-    /// [`StoreError`]; [`StoreError::Fatal`] also when the small values say another index, and nothing has changed then.
+    /// [`StoreError`], including [`StoreError::Fatal`] if the imported applied index differs. In
+    /// that case nothing changes.
     pub fn switch(mut self, applied: (u64, u64)) -> Result<CompletedImport, StoreError> {
         let imported_applied = self.fixed.iter().find(|(key, _)| key == &[FIXED_APPLIED]);
         let imported_applied = imported_applied.and_then(|(_, value)| read_applied(value));
@@ -256,7 +261,7 @@ impl Import {
                 .insert(&self.importer.keyspaces.segments, key, codec::encode(live));
         }
         self.commit()?;
-        // The rows before the batch that makes them visible.
+        // The rows must be durable before the batch that makes them visible.
         let persisted = self.importer.database.persist(PersistMode::SyncAll);
         persisted.map_err(StoreError::from_fjall)?;
         let table = self.importer.keyspaces.fixed.clone();
@@ -296,7 +301,8 @@ impl Import {
 }
 
 impl Cleaner {
-    /// For all garbage that is there now, while no import is under way; `stop` ends it between two batches.
+    /// Creates a cleaner for the current garbage. No import may be in progress. `stop` cancels it
+    /// between batches.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -316,10 +322,11 @@ impl Cleaner {
         })
     }
 
-    /// Removes it, in small batches. Imports may begin meanwhile: they take slots that are not marked.
+    /// Removes the garbage in small batches. Imports may start concurrently, since they use other
+    /// slots.
     ///
     /// # Errors
-    /// [`StoreError`]: the store is of no use any more.
+    /// [`StoreError`], after which the store is unusable.
     pub fn run(self) -> Result<(), StoreError> {
         let fixed = &self.importer.keyspaces.fixed;
         for mark in &self.marks {
@@ -344,7 +351,7 @@ impl Cleaner {
             let mut from = slot.to_vec();
             loop {
                 let mut batch = self.importer.batch();
-                // From where the last batch ended: what it removed would have to be passed by again.
+                // Resume after the last batch, to avoid rescanning its tombstones.
                 let end = (u32::from_be_bytes(slot) + 1).to_be_bytes().to_vec();
                 for guard in table.range(from.clone()..end).take(CLEAN_ROWS) {
                     let key = guard.key().map_err(StoreError::from_fjall)?;

@@ -1,5 +1,5 @@
-//! Where bodies lie by the last durable flush, for threads that do not apply: the collector, and whoever reads a body of
-//! which the segment was recycled meanwhile.
+//! Body locations as of the last durable flush, for the garbage collector and for readers whose
+//! segment was recycled.
 
 use std::sync::{Arc, Mutex};
 
@@ -12,16 +12,17 @@ use super::codec;
 use super::durable::DurableSummary;
 use super::key;
 
-/// Where bodies lie by the last durable flush of the state. Asked from other threads than the one that applies.
+/// Looks up body locations as of the last durable flush, from threads other than the apply thread.
 pub trait BodyIndex: Send + Sync {
-    /// Where the data of an entry lies; `None`: nothing in it lives. The replica is what the log calls it
-    /// ([`queue::control::log_group`]): one that is gone has nothing that lives.
+    /// Returns the location of an entry's data, or `None` if none of it is live or the replica was
+    /// removed. `replica` is the replica's log ID ([`queue::control::log_group`]).
     ///
     /// # Errors
-    /// The store cannot be read.
+    /// Fails if the store cannot be read.
     fn locate(&self, replica: u32, index: u64) -> Result<Option<Location>, StoreError>;
 
-    /// The replica that this node has of a group, as the log calls it; `None`: it has none, or one without rows.
+    /// Returns the log ID of this node's replica of `group`, or `None` if there is no replica with
+    /// rows.
     fn replica_of(&self, group: u32) -> Option<u32>;
 
     /// At most `limit` rows (replica, index, place) of all replicas, from `from` on, in order.
@@ -32,11 +33,11 @@ pub trait BodyIndex: Send + Sync {
     -> Result<Vec<(u32, u64, Location)>, StoreError>;
 }
 
-/// The durable rows of all replicas that say where bodies lie. A segment is given back only after the rows that no longer
-/// name it are durable, so what these rows say can be read.
+/// The durable body location rows of all replicas. These locations are always readable, because a
+/// segment is freed only once no durable row refers to it.
 ///
-/// The keys begin with the replica's slot, which a snapshot changes ([`super::import`]): what a slot that is no replica's holds
-/// is staged, or about to be removed, and is never looked at.
+/// Keys begin with the replica's slot (key prefix), which a snapshot changes ([`super::import`]).
+/// Slots that belong to no replica are staged or garbage, and are ignored.
 #[derive(Clone)]
 pub struct StoredBodies {
     pub(super) kept: Keyspace,
@@ -59,7 +60,7 @@ impl BodyIndex for StoredBodies {
             let key = key::prefixed(slot, &index);
             let value = self.kept.get(&key).map_err(StoreError::from_fjall)?;
             if self.slot(replica) != Some(slot) {
-                // A snapshot came in between, and the rows that were looked at may be gone.
+                // A snapshot was installed during the read, so the old slot's rows may be gone.
                 continue;
             }
             let Some(value) = value else {
@@ -80,7 +81,7 @@ impl BodyIndex for StoredBodies {
         from: (u32, u64),
         limit: usize,
     ) -> Result<Vec<(u32, u64, Location)>, StoreError> {
-        // One replica after another: slots do not lie in the order of their replicas, by which callers go on.
+        // Iterate per replica: callers page by replica, and slots are not in replica order.
         let slots = DurableSummary::lock(&self.durable).slots_from(from.0);
         let mut rows = Vec::new();
         for (replica, slot) in slots {

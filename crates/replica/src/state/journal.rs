@@ -1,14 +1,15 @@
-//! The journals of fjall: the active one after a power cut, damage in any of them, and what all of them take.
+//! Checks, repairs and measures fjall's journal files.
 //!
-//! fjall drops a batch that ends too early or whose entries do not parse, and whatever follows it, in any journal and
-//! without a word. It refuses to open when the batch parses to its end but is not what was written (a lost page inside
-//! a value). So [`check`] reads them first.
+//! fjall silently drops a truncated or unparsable batch and everything after it, in any journal. It
+//! refuses to open if a batch parses but has the wrong content (a lost page inside a value).
+//! [`check`] therefore reads the journals first.
 //!
-//! A journal that is not the active one was synced whole when the next one began. In the active one a flush is one batch
-//! that begins with its applied index, and syncs before anything is written behind it. Parts of snapshots and of sweeps are
-//! not synced: of those, and of the last flush, a power cut leaves any pages. What is damaged was durable, and its damage is
-//! a loss, when it is a flush and anything whole follows, or when a whole flush follows and anything whole follows that. Else
-//! it may be torn: it is cut off, and Raft replays it.
+//! An inactive journal was fully synced when the next one began. In the active journal, a flush is
+//! one batch that starts with its applied index and is synced before anything else is written.
+//! Snapshot and sweep batches are not synced, so a power failure can lose any of their pages, or
+//! those of the last flush. A corrupt batch was durable, and means data loss, if it is a flush
+//! followed by a valid batch, or if a valid flush and then another valid batch follow it. Otherwise
+//! it may be torn: it is truncated and Raft replays it.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -29,13 +30,15 @@ const ITEM: u8 = 2;
 const END: u8 = 3;
 const CLEAR: u8 = 4;
 
-/// What `stat` counts blocks in, octets, whatever the file system's own are (POSIX leaves it open; Linux says 512).
+/// Unit of the `stat` block count in bytes. POSIX leaves it unspecified; Linux uses 512 on every
+/// file system.
 const BLOCK: u64 = 512;
 
-/// Looks for damage of what was durable. The inner error says where; nothing is changed.
+/// Checks the journals for corruption of durable data, without modifying them. The inner error
+/// locates the corruption.
 ///
 /// # Errors
-/// The outer one: a file could not be read.
+/// The outer error means a file could not be read.
 pub(super) fn check(dir: &Path) -> Result<Result<(), String>, StoreError> {
     let mut next = 0;
     let journals = journals(dir)?;
@@ -49,7 +52,7 @@ pub(super) fn check(dir: &Path) -> Result<Result<(), String>, StoreError> {
     Ok(Ok(()))
 }
 
-/// One journal: what is wrong with it. `next` is the least sequence number that its first batch may have.
+/// Checks one journal. `next` is the lowest sequence number allowed for its first batch.
 pub(super) fn check_journal(bytes: &[u8], active: bool, next: &mut u64) -> Result<(), String> {
     let mut at = 0;
     while let Some(tag) = bytes.get(at) {
@@ -64,8 +67,8 @@ pub(super) fn check_journal(bytes: &[u8], active: bool, next: &mut u64) -> Resul
                 ));
             }
         };
-        // The checksum does not cover it. Each batch has a number of its own: with that of the one before it fjall would take it
-        // for one that is in the tables already, if these end there, and leave it out.
+        // The checksum does not cover the sequence number. With a repeated number, fjall could skip
+        // the batch as already written to its tables.
         let own = rest.get(5..).and_then(<[u8]>::first_chunk);
         let own = own.map_or(0, |own| u64::from_le_bytes(*own));
         if own < *next {
@@ -79,12 +82,13 @@ pub(super) fn check_journal(bytes: &[u8], active: bool, next: &mut u64) -> Resul
     Ok(())
 }
 
-/// `bytes` begin with a batch that is not whole, in the active journal. See the module.
+/// Returns whether the invalid batch at the start of `bytes`, in the active journal, may be a torn
+/// write. See the module documentation.
 fn may_be_torn(bytes: &[u8]) -> bool {
     let mut synced = is_flush(bytes);
     let mut at = 1;
     while at < bytes.len() {
-        // Most of a journal is the room that it will grow into.
+        // Most of a journal is preallocated space, so check the tag first.
         let found = (bytes[at] == START).then(|| batch(&bytes[at..]));
         match found {
             Some(Batch::Whole(_)) if synced => return false,
@@ -98,7 +102,7 @@ fn may_be_torn(bytes: &[u8]) -> bool {
     true
 }
 
-/// The batch begins with an applied index, as flushes and switches to snapshots do.
+/// Returns whether the batch starts with an applied index, as flushes and snapshot switches do.
 fn is_flush(batch: &[u8]) -> bool {
     let item = batch.get(START_LENGTH..).unwrap_or_default();
     let key = item.get(ITEM_LENGTH..ITEM_LENGTH + FIXED_KEY_LENGTH);
@@ -108,17 +112,18 @@ fn is_flush(batch: &[u8]) -> bool {
     item.first() == Some(&ITEM) && fits && key.is_some_and(|key| key[4] == FIXED_APPLIED)
 }
 
-/// What was cut off.
+/// The journal file that was truncated and the number of bytes removed.
 #[derive(Debug)]
 pub(super) struct JournalTruncation {
     pub(super) path: PathBuf,
     pub(super) bytes: u64,
 }
 
-/// Cuts the active journal after its last whole batch. The inner error says why that would not help.
+/// Truncates the active journal after its last valid batch. The inner error explains why that would
+/// not help.
 ///
 /// # Errors
-/// The outer one: the file could not be read or written.
+/// The outer error means the file could not be read or written.
 pub(super) fn cut_torn_batch(dir: &Path) -> Result<Result<JournalTruncation, String>, StoreError> {
     let Some((_, path)) = journals(dir)?.pop_last() else {
         return Ok(Err("there is no journal".into()));
@@ -140,10 +145,11 @@ pub(super) fn cut_torn_batch(dir: &Path) -> Result<Result<JournalTruncation, Str
     }))
 }
 
-/// Octets that the journals really take: they are made sparse, [`fs::Metadata::len`] says what they may come to.
+/// Returns the bytes allocated to the journals. They are sparse files, so [`fs::Metadata::len`]
+/// overstates this.
 ///
 /// # Errors
-/// The directory could not be read.
+/// Fails if the directory cannot be read.
 pub(super) fn allocated_bytes(dir: &Path) -> Result<u64, StoreError> {
     let failed = |error| StoreError::io("listing", dir, &error);
     let mut blocks = 0;
@@ -157,11 +163,11 @@ pub(super) fn allocated_bytes(dir: &Path) -> Result<u64, StoreError> {
     Ok(blocks * BLOCK)
 }
 
-/// Makes what the page cache holds of the files under `dir` durable, or drops it: after a failed sync pages count as clean,
-/// and a start would read what never reached the disk.
+/// Syncs all files under `dir` and drops their cached pages. After a failed sync, pages are marked
+/// clean, so startup could otherwise read data that never reached the disk.
 ///
 /// # Errors
-/// A file could not be opened or synced.
+/// Fails if a file cannot be opened or synced.
 pub(super) fn sync_and_drop_caches(dir: &Path) -> Result<(), StoreError> {
     let failed = |path: &Path, error| StoreError::io("reading afresh", path, &error);
     for entry in fs::read_dir(dir).map_err(|error| failed(dir, error))? {
@@ -182,7 +188,7 @@ pub(super) fn sync_and_drop_caches(dir: &Path) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// All of them, by number; the active one has the highest.
+/// Returns the journal files by number. The highest is the active one.
 fn journals(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, StoreError> {
     let failed = |error| StoreError::io("listing", dir, &error);
     let mut journals = BTreeMap::new();
@@ -198,7 +204,8 @@ fn journals(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, StoreError> {
     Ok(journals)
 }
 
-/// How many octets from the start are whole batches, in a journal that [`check`] found nothing in. An error: all of it.
+/// Returns the length of the valid prefix of a journal that passed [`check`]. Fails if no batch is
+/// torn.
 fn valid_prefix_len(bytes: &[u8]) -> Result<usize, String> {
     let mut whole = 0;
     while bytes.get(whole) == Some(&START) {
@@ -210,7 +217,7 @@ fn valid_prefix_len(bytes: &[u8]) -> Result<usize, String> {
     Err("no batch in the active journal is torn".into())
 }
 
-/// Where whole batches begin.
+/// Returns the start offsets of the valid batches.
 #[cfg(test)]
 pub(super) fn starts(bytes: &[u8]) -> Vec<usize> {
     let (mut starts, mut at) = (Vec::new(), 0);
@@ -222,20 +229,20 @@ pub(super) fn starts(bytes: &[u8]) -> Vec<usize> {
 }
 
 enum Batch {
-    /// Its length.
+    /// A valid batch, with its length.
     Whole(usize),
-    /// It has an end, but is not what was written.
+    /// The batch has an end marker but its content is corrupt.
     Broken,
-    /// It has no end.
+    /// The batch has no end marker.
     Torn,
 }
 
-/// Judges the batch that `bytes` begin with.
+/// Classifies the batch at the start of `bytes`.
 fn batch(bytes: &[u8]) -> Batch {
     parse_batch(bytes).unwrap_or(Batch::Torn)
 }
 
-/// `None`: it breaks off.
+/// Parses one batch. Returns `None` if it is incomplete.
 fn parse_batch(bytes: &[u8]) -> Option<Batch> {
     let count = u32::from_le_bytes(*bytes.get(1..)?.first_chunk()?);
     let (mut at, mut seen) = (START_LENGTH, 0_u32);
@@ -262,19 +269,20 @@ fn parse_batch(bytes: &[u8]) -> Option<Batch> {
     }
 }
 
-/// Tag, count of entries, sequence number.
+/// Length of a batch header: tag, entry count and sequence number.
 const START_LENGTH: usize = 1 + 4 + 8;
 
-/// Tag, keyspace.
+/// Length of a clear entry: tag and keyspace.
 const CLEAR_LENGTH: usize = 1 + 8;
 
-/// A group's number and a tag.
+/// Length of a fixed-value key: group number and tag.
 const FIXED_KEY_LENGTH: usize = 4 + 1;
 
-/// Tag, kind, compression, keyspace, length of the key, of the value, of the value as it lies here.
+/// Length of an item header: tag, kind, compression, keyspace, key length, value length and stored
+/// value length.
 const ITEM_LENGTH: usize = 1 + 1 + 1 + 8 + 2 + 4 + 4;
 
-/// And the key, and the value.
+/// Returns an item's total length, including its key and value.
 fn item_length(bytes: &[u8]) -> Option<usize> {
     let key = u16::from_le_bytes(*bytes.get(11..)?.first_chunk()?);
     let value = u32::from_le_bytes(*bytes.get(17..)?.first_chunk()?);

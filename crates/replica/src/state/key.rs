@@ -1,4 +1,4 @@
-//! Keys on disk: their octets sort as the keys do.
+//! Order-preserving on-disk key encoding.
 
 use mail::{Destination, Ulid};
 use queue::{DueKey, ForgetKey, ItemId, LeaseSessionId, RecipientId, TimerKey, Timestamp};
@@ -9,11 +9,12 @@ use crate::wire::log::intern;
 
 /// A key of a table.
 pub(super) trait Key: Ord + Clone + Send + Sync {
-    /// Appends its octets.
+    /// Appends the encoded key to `out`.
     fn write(&self, out: &mut Vec<u8>);
-    /// The reverse; must take all of `from`.
+    /// Decodes a key, consuming all of `from`.
     fn read(from: &mut Reader<'_>) -> Option<Self>;
-    /// The message whose life bounds the row's life, in tables where that is so.
+    /// Returns the message that owns the row, for tables whose rows exist only while their message
+    /// does.
     fn owner(&self) -> Option<Ulid> {
         None
     }
@@ -23,7 +24,7 @@ pub(super) trait Key: Ord + Clone + Send + Sync {
     }
 }
 
-/// A group's part of a table.
+/// Encodes a key with the group's prefix.
 pub(super) fn prefixed(group: u32, key: &impl Key) -> Vec<u8> {
     let mut out = Vec::with_capacity(96);
     out.extend_from_slice(&group.to_be_bytes());
@@ -31,7 +32,7 @@ pub(super) fn prefixed(group: u32, key: &impl Key) -> Vec<u8> {
     out
 }
 
-/// The key within the group.
+/// Decodes a key, skipping the group prefix.
 pub(super) fn parse<K: Key>(bytes: &[u8]) -> Option<K> {
     let mut from = Reader(bytes.get(4..)?);
     let key = K::read(&mut from)?;
@@ -114,7 +115,8 @@ impl Key for RecipientId {
     }
 }
 
-/// Neither text holds a NUL (the log's door sees to it), so one NUL ends each and shorter texts sort first.
+/// Request validation keeps NUL out of both strings, so a NUL terminates each and shorter strings
+/// sort first.
 impl Key for DueKey {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.minute.to_be_bytes());
@@ -192,7 +194,7 @@ impl Key for ForgetKey {
     }
 }
 
-/// The last part of its key, so it needs no end.
+/// Always the last part of a key, so it needs no terminator.
 impl Key for Destination {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.as_str().as_bytes());

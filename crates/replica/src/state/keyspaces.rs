@@ -17,22 +17,24 @@ pub(super) struct Keyspaces {
     pub(super) uploads: Keyspace,
     pub(super) sessions: Keyspace,
     pub(super) timers: Keyspace,
-    /// This and the next are empty before version 5 of the state machine. Older programs leave them alone.
+    /// This table and `record_expiries` are empty before state machine version 5. Older releases
+    /// ignore them.
     pub(super) records: Keyspace,
     pub(super) record_expiries: Keyspace,
     /// Documents of the control group.
     pub(super) config: Keyspace,
     /// Body locations; local.
     pub(super) kept: Keyspace,
-    /// Live octets a segment; local.
+    /// Live bytes per segment. Not replicated.
     pub(super) segments: Keyspace,
     /// Applied index, ConfState, shard row, blob.
     pub(super) fixed: Keyspace,
 }
 
 impl Keyspaces {
-    /// The tables whose rows are the same on all replicas, with the numbers by which snapshots name them: these never
-    /// change, and a new table gets a new one. The small values (`fixed`) are table 0.
+    /// The tables whose rows are the same on all replicas, with the numbers by which snapshots name
+    /// them: these never change, and a new table gets a new one. The small values (`fixed`) are
+    /// table 0.
     pub(super) fn replicated(&self) -> [(u8, &Keyspace); 15] {
         [
             (MESSAGES, &self.messages),

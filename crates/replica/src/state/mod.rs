@@ -1,36 +1,37 @@
-//! The durable rows of a node's replicas: `queue::Rows` over one fjall database, `<dir>/meta`.
+//! Durable rows of a node's replicas: `queue::Rows` implemented on one fjall database,
+//! `<dir>/meta`.
 //!
 //! # Layers
-//! A [`GroupState`] reads through three layers, newest first: the *overlay* (rows since the last freeze, decoded, in
-//! memory), the *frozen* overlay that a flush is just writing, and fjall. Writes go to the overlay only. Every
-//! [`FLUSH_INTERVAL`], or when the overlays hold [`FLUSH_BYTES`], the caller freezes the overlays of all groups and
-//! has [`Flush::run`] write them on a helper thread: **one** batch with the rows of each group *and* the applied index
-//! that they belong to, synced before it is visible. So the rule that the applied index lies in the same batch as the
-//! rows holds, with one batch a window in place of one an apply. The Raft log is the write-ahead log: what a crash
-//! takes from the overlay is applied again from `applied + 1` on, and the log is truncated only up to
-//! [`Store::durable_applied`].
+//! A [`GroupState`] reads through three layers, newest first: the *overlay* (decoded in-memory rows
+//! written since the last freeze), the *frozen* overlay being flushed, and fjall. Writes go only to
+//! the overlay. Every [`FLUSH_INTERVAL`], or when the overlays reach [`FLUSH_BYTES`], the caller
+//! freezes all groups' overlays and runs [`Flush::run`] on a helper thread. It writes **one** batch
+//! with each group's rows *and* applied index, synced before it becomes visible. The Raft log is
+//! the write-ahead log: after a crash, entries are reapplied from `applied + 1`, and the log is
+//! truncated only up to [`Store::durable_applied`].
 //!
-//! The reason is cost. Most mail is delivered within the window in which it came, and a row that is put and deleted
-//! between two freezes, and that fjall cannot know, leaves nothing at all: no journal, no memtable, no tombstone.
-//! What tells whether fjall can know it is the *born* set: messages that were looked up and found absent in all
-//! layers during this window. The rows of a message live only while the message does, so none of its items,
-//! recipients, due times and timers can lie below either; no Bloom filter is asked and no tombstone written.
-//! Each table also knows between which keys fjall may hold its rows (`stored.rs`), and reads nothing outside them.
+//! This design saves I/O. Most mail is delivered within one flush window, and a row that is
+//! inserted and deleted between two freezes needs no journal entry, memtable entry or tombstone if
+//! fjall never held it. The *born* set tracks this: it holds the messages found absent from all
+//! layers during this window. A message's items, recipients, due times and timers exist only while
+//! it does, so they cannot be in a lower layer either and need no Bloom filter lookup. Each table
+//! also tracks the key range that fjall may hold (`stored.rs`) and skips reads outside it.
 //!
-//! # Bounds
-//! Memory does not grow with parked mail: the overlay holds one window, fjall its block cache ([`BLOCK_CACHE_BYTES`])
-//! and memtables ([`MEMTABLE_BYTES`] a table; the database-wide cap of fjall 3.1 has no effect, so the cap is a
-//! table's). Rows stay below [`ROW_MAX`].
+//! # Memory bounds
+//! Memory does not grow with queued mail. The overlay holds one window, and fjall holds its block
+//! cache ([`BLOCK_CACHE_BYTES`]) and memtables ([`MEMTABLE_BYTES`] per table, because the
+//! database-wide cap has no effect in fjall 3.1). Rows stay below [`ROW_MAX`].
 //!
 //! # Snapshots
-//! [`Export`] reads what the last flush made durable, by MVCC, while everything goes on. [`Import`] writes the rows of
-//! another replica under a prefix of their own (a *slot*), where nothing sees them, and one batch makes them the group's.
+//! [`Export`] reads the last durable flush through MVCC, without blocking writes. [`Import`] writes
+//! another replica's rows under a separate key prefix (a *slot*), and one batch then makes them the
+//! group's.
 //!
-//! # When the disk fails
-//! `Rows` cannot fail, because `apply` cannot. A read error is kept ([`GroupState::error`]), defaults are
-//! returned, and nothing of that group is ever flushed again: the caller stops the replica node before it answers
-//! anyone. A full disk is [`StoreError::NoSpace`]: close everything, wait, open again; Raft replays.
-//! That includes a disk that one of fjall's own threads found full ([`poison_cause`]).
+//! # Disk failures\n`Rows` is infallible, because `apply` is. On a read error, the error is
+//! recorded ([`GroupState::error`]), defaults are returned and the group is never flushed again.
+//! The caller must stop the replica node before responding to any request. A full disk yields
+//! [`StoreError::NoSpace`], including when a fjall background thread hits it ([`poison_cause`]):
+//! close the store, wait and reopen it, and Raft replays the log.
 
 mod bodies;
 mod codec;
@@ -79,11 +80,12 @@ pub use sweep::Sweep;
 
 use std::time::Duration;
 
-/// How long rows stay in memory only. A crash replays at most about this much of the log, and mail that is settled
-/// sooner costs no disk at all.
+/// How long rows stay in memory only. A crash replays at most about this much of the log, and mail
+/// that is settled sooner costs no disk at all.
 pub const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A flush is due when the overlays hold about this much, bytes: with the frozen ones twice this is the most.
+/// Overlay size in bytes that triggers a flush. Peak usage, including the frozen overlays, is twice
+/// this.
 pub const FLUSH_BYTES: usize = 32 * 1024 * 1024;
 
 /// fjall's block cache, bytes.
@@ -92,9 +94,10 @@ pub const BLOCK_CACHE_BYTES: u64 = 64 * 1024 * 1024;
 /// A table's memtable, bytes: eighteen tables together stay near 72 MiB.
 pub const MEMTABLE_BYTES: u64 = 4 * 1024 * 1024;
 
-/// Journals on disk before fjall writes memtables out, bytes: what a start has to read.
+/// Journal size in bytes at which fjall flushes its memtables. Bounds the data read at startup.
 pub const JOURNAL_BYTES: u64 = 128 * 1024 * 1024;
 
-/// Longest row, bytes. A page (4 KiB) of a journal that a power cut lost reads as zeros; below this it always covers the
-/// header of an entry, which is then seen to be damaged at once. Rows are usually below 1 KiB.
+/// Maximum row size in bytes. A 4 KiB journal page lost in a power failure reads as zeros; with
+/// smaller rows it always covers an entry header, so the corruption is detected. Rows are usually
+/// below 1 KiB.
 pub const ROW_MAX: usize = 4000;

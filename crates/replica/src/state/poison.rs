@@ -1,16 +1,19 @@
 //! Why fjall poisoned a database.
 //!
-//! After a failed write, flush or compaction, fjall answers every write with `Poisoned`, which carries no cause. It reports the
-//! cause only to the `log` facade, before it sets that flag, so the program passes those records to [`note_fjall_error`].
-//! Free space is no substitute: it may have returned by the next write, and a full disk can be broken too.
+//! After a failed write, flush or compaction, fjall answers every write with `Poisoned`, which
+//! carries no cause. It reports the cause only to the `log` facade, before it sets that flag, so
+//! the program passes those records to [`note_fjall_error`]. Free space is no substitute: it may
+//! have returned by the next write, and a full disk can be broken too.
 //!
-//! A record names no database, so the cause is kept for the process; a fatal failure of any store ends the process anyway.
+//! A record names no database, so the cause is kept for the process; a fatal failure of any store
+//! ends the process anyway.
 
 use std::sync::{Mutex, PoisonError};
 
 use super::StoreError;
 
-/// How the records begin that fjall 3.1 logs when it poisons a database. A cause that is not recognized counts as fatal.
+/// Prefixes of the log messages that fjall 3.1 emits when it poisons a database. Unrecognized
+/// causes are treated as fatal.
 const POISONING: [&str; 4] = [
     "Worker #",
     "persist failed",
@@ -47,13 +50,13 @@ impl Cause {
     }
 }
 
-/// Takes the message of a record that fjall logged at the level `error`. Call it on the thread that logs.
+/// Records a message that fjall logged at level `error`. Call this on the logging thread.
 pub fn note_fjall_error(message: &str) {
     CAUSE.note(message);
 }
 
-/// Why fjall poisoned a database of this process, if it did: [`StoreError::NoSpace`] when every failure was a full disk,
-/// otherwise [`StoreError::Fatal`].
+/// Why fjall poisoned a database of this process, if it did: [`StoreError::NoSpace`] when every
+/// failure was a full disk, otherwise [`StoreError::Fatal`].
 pub fn poison_cause() -> Option<StoreError> {
     CAUSE.get()
 }

@@ -1,5 +1,5 @@
-//! A page of records as of one applied entry, read on another thread than the one that applies. Passing the tombstones of a large
-//! deleted list takes long, and mail must not wait for that.
+//! Reads a page of records, as of one applied entry, off the apply thread. Skipping the tombstones
+//! of a large deleted list is slow and must not delay mail.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,9 +20,9 @@ const _: () = assert!(PAGE_ROWS_MAX * super::ROW_MAX < proto::tls::MESSAGE_BYTES
 pub struct RecordScan {
     group: u32,
     limit: usize,
-    /// What the overlays say; `None` hides a stored row.
+    /// Rows from the overlays. `None` hides a stored row.
     newer: BTreeMap<Bytes, Option<Arc<Record>>>,
-    /// The overlays have more, so the page ends at this key at the latest.
+    /// Upper bound of the page, set if the overlays hold more rows than were copied.
     cut: Option<Bytes>,
     /// `None` if the range is empty.
     stored: Option<fjall::Iter>,
@@ -38,7 +38,8 @@ pub struct RecordPage {
 }
 
 impl Store {
-    /// Prepares to read at most `limit` records (0: a full page) with `prefix` whose keys sort after `after`.
+    /// Prepares to read at most `limit` records (0: a full page) with `prefix` whose keys sort
+    /// after `after`.
     pub fn scan_records(
         &self,
         group: &GroupState,

@@ -1,7 +1,7 @@
-//! Each kind of row, as octets.
+//! Binary encoding of each row type.
 //!
-//! What came with a later version of the state machine stands behind the rest, and only where there is any: a program that does not
-//! know it writes the same octets for the same row.
+//! Fields added in later state machine versions come last and are written only when set, so older
+//! releases encode the same row identically.
 
 mod item;
 mod message;
@@ -24,7 +24,7 @@ fn time(from: &mut Reader<'_>) -> Option<Timestamp> {
     from.number().map(Timestamp)
 }
 
-/// One octet says whether there is a value.
+/// Encodes an optional value, prefixed with a presence byte.
 fn put_option<T>(out: &mut Vec<u8>, value: Option<&T>, put: impl FnOnce(&mut Vec<u8>, &T)) {
     out.push(u8::from(value.is_some()));
     if let Some(value) = value {
@@ -32,7 +32,7 @@ fn put_option<T>(out: &mut Vec<u8>, value: Option<&T>, put: impl FnOnce(&mut Vec
     }
 }
 
-/// The reverse; the outer `None`: it cannot be read.
+/// Decodes an optional value. The outer `None` means the input is invalid.
 fn option<T>(
     from: &mut Reader<'_>,
     read: impl FnOnce(&mut Reader<'_>) -> Option<T>,

@@ -1,4 +1,4 @@
-//! What the tables of one group share: the first error, and which messages are born.
+//! State shared by one group's tables: the first read error and the set of newly created messages.
 
 use std::collections::HashSet;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -8,7 +8,8 @@ use mail::Ulid;
 
 use super::StoreError;
 
-/// ULIDs end in random octets, and those who make them are authenticated: nothing is to be mixed.
+/// A minimal hasher for ULIDs. They end in random bytes and come from authenticated nodes, so no
+/// strong hash is needed.
 #[derive(Default)]
 struct UlidHasher(u64);
 
@@ -30,10 +31,10 @@ impl Hasher for UlidHasher {
 /// What the tables of a group share.
 #[derive(Default)]
 pub(super) struct Shared {
-    /// The first error; from then on the group's rows are not to be believed.
+    /// The first read error, after which the group's rows are unreliable.
     error: Mutex<Option<StoreError>>,
-    /// Messages that were looked up since the last freeze and found in no layer. None of their rows can lie below the
-    /// overlay: a row of a message is written only while the message lives.
+    /// Messages found absent from all layers since the last freeze. None of their rows can be in a
+    /// lower layer, since a message's rows exist only while it does.
     born: Mutex<HashSet<Ulid, BuildHasherDefault<UlidHasher>>>,
 }
 

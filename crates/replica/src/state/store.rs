@@ -1,4 +1,4 @@
-//! The database of a node: opening, flushing, what is durable.
+//! A node's metadata database: opening, flushing and tracking the durable state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,18 +17,18 @@ use super::keyspaces::Keyspaces;
 use super::sweep::Sweep;
 use super::{BLOCK_CACHE_BYTES, JOURNAL_BYTES, MEMTABLE_BYTES, StoreError, journal, key};
 
-/// Octets of a blob in one value, so that values stay below [`super::ROW_MAX`].
+/// Size of a blob part in bytes, chosen to keep values below [`super::ROW_MAX`].
 const BLOB_PART: usize = 2048;
 
-/// fjall's own threads: flushes of memtables and compaction.
+/// Number of fjall background threads for memtable flushes and compaction.
 const WORKERS: usize = 2;
 
-/// How a store is opened.
+/// Settings of the metadata store.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
-    /// Octets of fjall's block cache.
+    /// Size of fjall's block cache in bytes.
     pub block_cache_bytes: u64,
-    /// Octets of a table's memtable.
+    /// Size of each table's memtable in bytes.
     pub memtable_bytes: u64,
 }
 
@@ -50,14 +50,14 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens `<dir>/meta`, or makes it. What is found is exactly what the last complete flush wrote. The caller
-    /// compares each group's applied index with the first index of its log: a gap between them means that durable
-    /// metadata were lost, which is [`StoreError::Lost`] for that node too.
+    /// Opens or creates `<dir>/meta`, recovering exactly the last complete flush. The caller must
+    /// compare each group's applied index with the first index of its log. A gap means durable
+    /// metadata was lost and must be treated as [`StoreError::Lost`].
     ///
     /// # Errors
-    /// [`StoreError::InUse`], [`StoreError::NoSpace`] (close nothing, try again later), [`StoreError::Lost`] when what
-    /// was durable cannot be read (a torn last batch is no loss: it is cut off and Raft replays it), otherwise
-    /// [`StoreError::Fatal`].
+    /// [`StoreError::InUse`]; [`StoreError::NoSpace`] (retry later); [`StoreError::Lost`] if
+    /// durable data is unreadable (a torn last batch is instead truncated and replayed by Raft);
+    /// otherwise [`StoreError::Fatal`].
     pub fn open(dir: &Path, config: StoreConfig) -> Result<Store, StoreError> {
         let dir = dir.join("meta");
         let lost = |reason| StoreError::Lost {
@@ -66,7 +66,7 @@ impl Store {
         };
         if dir.is_dir() {
             journal::sync_and_drop_caches(&dir)?;
-            // Before fjall, which throws away what it cannot read.
+            // Check before opening, because fjall silently discards what it cannot read.
             journal::check(&dir)?.map_err(lost)?;
         }
         let database = match database(&dir, &config) {
@@ -92,8 +92,8 @@ impl Store {
         Ok(store)
     }
 
-    /// The work of removing the rows of a replica that was buried, for a helper thread. Not while a flush with rows of it
-    /// is under way. From now on nothing of it keeps a segment.
+    /// Returns a task, for a helper thread, that deletes a removed replica's rows. The replica
+    /// stops holding segments immediately. Do not call this while its rows are being flushed.
     pub fn sweep(&self, replica: u32) -> Sweep {
         let mut durable = self.durable();
         durable.applied.remove(&replica);
@@ -112,11 +112,11 @@ impl Store {
         self.durable().applied.keys().copied().collect()
     }
 
-    /// The rows of a group, as of its last flush; a group that is not known is empty. To be called once a group: two
-    /// states of one group would overwrite each other.
+    /// Returns a group's rows as of its last flush; an unknown group is empty. Call this once per
+    /// group, since two states would overwrite each other.
     ///
     /// # Errors
-    /// [`StoreError`] when its small values cannot be read.
+    /// [`StoreError`] if the group's fixed values cannot be read.
     pub fn group(&self, group: u32) -> Result<GroupState, StoreError> {
         let fixed = read_fixed(group, &self.keyspaces.fixed)?;
         let segments = self
@@ -134,7 +134,7 @@ impl Store {
         ))
     }
 
-    /// The first octets of the keys of a group's rows.
+    /// Returns the key prefix of a group's rows.
     pub(super) fn slot(&self, group: u32) -> u32 {
         self.durable().slot(group)
     }
@@ -143,14 +143,14 @@ impl Store {
         self.durable().flushing.contains(&group)
     }
 
-    /// What the bodies of one group need of each segment, as of its last flush.
+    /// Returns a group's live data per segment, as of its last flush.
     pub(super) fn segments_of(&self, group: u32) -> BTreeMap<u64, SegmentLiveData> {
         let durable = self.durable();
         durable.segments.get(&group).cloned().unwrap_or_default()
     }
 
-    /// A snapshot took the place of a group's rows, durably: what was made of them before is to be dropped, and
-    /// [`Store::group`] to be asked again.
+    /// Records that a snapshot durably replaced a group's rows. The caller must drop the old state
+    /// and call [`Store::group`] again.
     pub fn finish_import(&self, switched: super::CompletedImport) {
         let mut durable = self.durable();
         durable.slots.insert(switched.group, switched.slot);
@@ -158,8 +158,9 @@ impl Store {
         durable.segments.insert(switched.group, switched.segments);
     }
 
-    /// Begins a flush of what these groups (all of the node) changed; `None`: nothing did, or a flush is under way.
-    /// Not while an entry is being applied: the rows and the applied index must agree.
+    /// Starts a flush of `groups`, which must be all of the node's groups. Returns `None` if
+    /// nothing changed or a flush is in progress. Call this only between entries, so that the rows
+    /// match the applied index.
     pub fn freeze<'a>(
         &self,
         groups: impl IntoIterator<Item = &'a mut GroupState>,
@@ -182,7 +183,7 @@ impl Store {
         })
     }
 
-    /// Ends it: drops the frozen overlays and moves on what is durable.
+    /// Completes a flush: drops the frozen overlays and advances the durable state.
     pub fn finish_flush<'a>(
         &self,
         flushed: CompletedFlush,
@@ -202,7 +203,8 @@ impl Store {
             .for_each(GroupState::thaw);
     }
 
-    /// The index up to which a group's rows would survive a crash: its log may be truncated up to here. 0: none.
+    /// The index up to which a group's rows would survive a crash: its log may be truncated up to
+    /// here. 0: none.
     pub fn durable_applied(&self, group: u32) -> u64 {
         self.durable().applied.get(&group).copied().unwrap_or(0)
     }
@@ -212,8 +214,9 @@ impl Store {
         self.durable().applied.clone()
     }
 
-    /// What the bodies of all groups need of each segment, as of each group's last flush. A segment that is not named
-    /// holds nothing live among entries up to the groups' [`Store::durable_applied`]; later entries may lie in it.
+    /// Returns the live data per segment across all groups, as of each group's last flush. A
+    /// segment not listed has no live data up to [`Store::durable_applied`], but may hold later
+    /// entries.
     pub fn segments_live(&self) -> BTreeMap<u64, SegmentLiveData> {
         let mut sum: BTreeMap<u64, SegmentLiveData> = BTreeMap::new();
         for (segment, live) in self.durable().segments.values().flatten() {
@@ -224,7 +227,7 @@ impl Store {
         sum
     }
 
-    /// Where bodies lie, for other threads.
+    /// Returns a body location index for use by other threads.
     pub fn bodies(&self) -> StoredBodies {
         StoredBodies {
             kept: self.keyspaces.kept.clone(),
@@ -233,17 +236,17 @@ impl Store {
         }
     }
 
-    /// Octets of the metadata on disk. fjall makes its journals sparse and long, so theirs are counted in blocks: on a
-    /// small disk their length alone would count as full.
+    /// Returns the metadata's disk usage in bytes. fjall's journals are large sparse files, so they
+    /// are counted by allocated blocks; their length alone would make a small disk look full.
     ///
     /// # Errors
-    /// [`StoreError::Fatal`] when the file system does not tell.
+    /// [`StoreError::Fatal`] if the file system cannot be queried.
     pub fn disk_bytes(&self) -> Result<u64, StoreError> {
         let tables: u64 = self.keyspaces.all().map(Keyspace::disk_space).sum();
         Ok(tables + journal::allocated_bytes(&self.dir)?)
     }
 
-    /// Where it lies.
+    /// Returns the store's directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -264,7 +267,7 @@ impl Store {
                         .ok_or_else(|| StoreError::unreadable("fixed", replica, &key))?;
                     durable.applied.insert(replica, index);
                 }
-                // Of one that is gone too: its sweep must find its rows.
+                // Include removed replicas, whose rows the sweep must find.
                 Some((replica, FIXED_SLOT)) => {
                     let slot = value.first_chunk().map(|slot| u32::from_be_bytes(*slot));
                     let slot =
@@ -289,8 +292,8 @@ impl Store {
             let ((slot, segment), live) =
                 row.ok_or_else(|| StoreError::unreadable("segments", 0, &bytes))?;
             let Some(replica) = of.get(&slot) else {
-                // Of a replica that is gone, of a snapshot that was never installed, or of the rows before one: about to
-                // be removed.
+                // Garbage from a removed replica, an uninstalled snapshot or the rows a snapshot
+                // replaced.
                 continue;
             };
             let segments = durable.segments.entry(*replica).or_default();
@@ -316,9 +319,9 @@ pub(super) const FIXED_CONF_STATE: u8 = b'c';
 /// Local: a replica that this node has or had.
 pub(super) const FIXED_REPLICA: u8 = b'r';
 const FIXED_SHARD: u8 = b's';
-/// Local: where the group's rows lie.
+/// Local tag: the key prefix of the group's rows.
 pub(super) const FIXED_SLOT: u8 = b'e';
-/// Local, one a slot: rows that belong to nobody and are to be removed.
+/// Local tag: marks a key prefix whose rows are garbage.
 pub(super) const FIXED_GARBAGE: u8 = b'g';
 /// Local: index and term of the last snapshot that was installed.
 pub(super) const FIXED_INSTALLED: u8 = b'i';
@@ -327,8 +330,8 @@ pub(super) fn fixed_tag(group: u32, tag: u8) -> Vec<u8> {
     [&group.to_be_bytes()[..], &[tag]].concat()
 }
 
-/// Whether a key of the fixed values outlives the rows of its replica: the mark of the replica, and those of rows that a
-/// [`super::Cleaner`] removes.
+/// Returns whether a fixed-value key is kept when its replica's rows are deleted: the replica
+/// marker, and garbage markers for a [`super::Cleaner`].
 pub(super) fn outlives_rows(key: &[u8]) -> bool {
     fixed_key(key).is_some_and(|(_, tag)| [FIXED_REPLICA, FIXED_GARBAGE].contains(&tag))
 }
@@ -338,7 +341,8 @@ pub(super) fn fixed_key(key: &[u8]) -> Option<(u32, u8)> {
     Some((u32::from_be_bytes(*group), *rest.first()?))
 }
 
-/// A blob is cut into parts; part 0 begins with their count, so that longer ones from before are not read.
+/// Returns the key of a blob part. Part 0 starts with the part count, so leftover parts of a longer
+/// blob are ignored.
 fn blob_key(group: u32, part: u16) -> Vec<u8> {
     [&group.to_be_bytes()[..], &[FIXED_BLOB], &part.to_be_bytes()].concat()
 }

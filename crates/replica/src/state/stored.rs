@@ -1,17 +1,18 @@
-//! Between which keys fjall may hold rows of one table of one group.
+//! Tracks the key range in which fjall may hold rows, per table and group.
 //!
-//! Most tables are keyed by time. New keys lie above all that was flushed, and what was deleted lies below all that lives: a
-//! read that knows both ends asks fjall for no new key, and passes a run of tombstones once and not at every scan.
+//! Most tables are keyed by time, so new keys sort above all flushed keys and deleted keys below
+//! all live ones. Knowing both bounds avoids lookups for new keys and repeated scans over
+//! tombstones.
 
 use std::ops::{Bound, RangeBounds};
 
 use fjall::Keyspace;
 
-/// Keys as they are on disk: the lowest, and the end.
+/// Lower and upper bounds of a range of encoded keys.
 pub(super) type Span = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 
-/// fjall holds no row of the table outside this span. Rows that a flush is just writing need not be in it: the frozen overlay
-/// answers for them until [`StoredKeyRange::add`].
+/// fjall holds no row of the table outside this span. Rows that a flush is just writing need not be
+/// in it: the frozen overlay answers for them until [`StoredKeyRange::add`].
 pub(super) struct StoredKeyRange(Option<(Vec<u8>, Bound<Vec<u8>>)>);
 
 impl StoredKeyRange {
@@ -27,7 +28,8 @@ impl StoredKeyRange {
         StoredKeyRange(match last.map(|guard| guard.key()) {
             None => None,
             Some(Ok(highest)) => Some((lowest, Bound::Included(highest.to_vec()))),
-            // The read that needs these rows tells of the error; those before them can still be salvaged.
+            // Leave the error to the read that needs these rows, so that earlier rows can still be
+            // salvaged.
             Some(Err(_)) => Some((lowest, end)),
         })
     }
@@ -41,7 +43,8 @@ impl StoredKeyRange {
         })
     }
 
-    /// What a scan from `start` on must read, and whether that is the whole span. `None`: nothing.
+    /// Returns the range a scan from `start` must read and whether it is the whole span, or `None`
+    /// if it is empty.
     pub(super) fn range_from(&self, start: Vec<u8>) -> Option<(Span, bool)> {
         let (lowest, end) = self.0.as_ref()?;
         let whole = start <= *lowest;
@@ -50,12 +53,12 @@ impl StoredKeyRange {
             .then(|| ((Bound::Included(start), end.clone()), whole))
     }
 
-    /// A scan of the whole span found this key first, or none.
+    /// Sets the lower bound to the first key found by a full scan.
     pub(super) fn set_first_key(&mut self, first: Option<Vec<u8>>) {
         self.0 = first.zip(self.0.take().map(|(_, end)| end));
     }
 
-    /// A flush wrote a row at `key`.
+    /// Extends the range to include a flushed key.
     pub(super) fn add(&mut self, key: Vec<u8>) {
         let (lowest, end) = self
             .0
@@ -63,7 +66,7 @@ impl StoredKeyRange {
         if key < *lowest {
             lowest.clone_from(&key);
         }
-        // Any other end is the group's own.
+        // Any other kind of bound already covers the whole group.
         if let Bound::Included(highest) = end
             && key > *highest
         {

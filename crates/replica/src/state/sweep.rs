@@ -1,4 +1,4 @@
-//! The replicas that this node has and had, and removing what is left of those that it had.
+//! Records this node's current and removed replicas, and deletes the rows of removed ones.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -13,27 +13,29 @@ use super::{Store, StoreError};
 /// Rows that one batch removes: a few hundred kilobytes of journal, so that others are not held up.
 const ROWS_PER_BATCH: usize = 4096;
 
-/// Values of [`FIXED_REPLICA`] begin so; the version of its placement follows, 8 octets.
+/// First byte of a [`FIXED_REPLICA`] value for a current replica. The 8-byte placement version
+/// follows.
 const REPLICA_HERE: u8 = 1;
-/// See [`REPLICA_HERE`].
+/// The [`FIXED_REPLICA`] value for a removed replica.
 const REPLICA_GONE: u8 = 0;
 
-/// The rows of a replica that was buried. Idempotent: what a crash leaves is swept at the next start.
+/// A task that deletes a removed replica's rows. It is idempotent, and resumes at the next startup
+/// after a crash.
 #[must_use]
 pub struct Sweep {
     pub(super) database: Database,
     pub(super) keyspaces: Keyspaces,
     pub(super) replica: u32,
-    /// Where its rows lie (see [`super::import`]).
+    /// Key prefix of the replica's rows (see [`super::import`]).
     pub(super) slot: u32,
 }
 
 impl Store {
-    /// Every replica that this node has, with the version of the placement that it was made for, or had (`None`), by what the
-    /// log calls it.
+    /// Returns this node's replicas by log ID, each with the placement version it was created for,
+    /// or `None` if it was removed.
     ///
     /// # Errors
-    /// [`StoreError`]: they cannot be read.
+    /// [`StoreError`] if they cannot be read.
     pub fn replicas(&self) -> Result<BTreeMap<u32, Option<u64>>, StoreError> {
         let mut replicas = BTreeMap::new();
         for guard in self.keyspaces.fixed.iter() {
@@ -53,8 +55,8 @@ impl Store {
         Ok(replicas)
     }
 
-    /// A new replica, durably, made for this version of its group's placement: the members that the group's log began with are
-    /// all that it knows.
+    /// Durably creates a replica for a placement version, with the group's initial membership as
+    /// its only state.
     ///
     /// # Errors
     /// As [`super::Flush::run`].
@@ -67,8 +69,8 @@ impl Store {
         batch.commit().map_err(StoreError::from_fjall)
     }
 
-    /// This node does not have the replica any more, durably: late messages must not bring it back. Its rows go with
-    /// [`Store::sweep`].
+    /// Durably marks a replica as removed, so that late messages cannot recreate it.
+    /// [`Store::sweep`] deletes its rows.
     ///
     /// # Errors
     /// As [`super::Flush::run`].
@@ -81,11 +83,11 @@ impl Store {
 }
 
 impl Sweep {
-    /// Removes them, in parts; how many there were. Nothing needs to be synced: rows that come back are removed again, and so
-    /// are at the next start those that are left when `is_cancelled` says between two parts that the node closes.
+    /// Deletes the rows in batches and returns their count. `is_cancelled` cancels between batches.
+    /// Nothing is synced, since remaining rows are deleted at the next startup.
     ///
     /// # Errors
-    /// The store cannot be read or written.
+    /// Fails if the store cannot be read or written.
     pub fn run(self, is_cancelled: impl Fn() -> bool) -> Result<usize, StoreError> {
         let Keyspaces {
             kept,
@@ -96,7 +98,7 @@ impl Sweep {
         let replicated = self.keyspaces.replicated();
         let replicated = replicated.iter().map(|(_, table)| (*table, self.slot));
         let local = [(kept, self.slot), (segments, self.slot)];
-        // The last ones say where the others lie.
+        // Delete the fixed values last, because they hold the other rows' key prefix.
         let all = replicated.chain(local).chain([(fixed, self.replica)]);
         let mut rows = 0;
         for (keyspace, prefix) in all {
@@ -107,7 +109,7 @@ impl Sweep {
         Ok(rows)
     }
 
-    /// `false`: it was told to end before all were gone.
+    /// Deletes the rows with `prefix`. Returns `false` if cancelled.
     fn clear(
         &self,
         keyspace: &Keyspace,

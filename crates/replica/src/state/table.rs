@@ -1,4 +1,4 @@
-//! One table of one group: the overlay, the frozen overlay, fjall.
+//! One table of one group, layered as overlay, frozen overlay and fjall.
 
 use std::cell::{Cell, RefCell};
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -16,24 +16,24 @@ use super::stored::{Span, StoredKeyRange};
 /// How a table knows that fjall cannot hold a key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kinship {
-    /// The table of messages: looks fjall up, and so finds out who is born.
+    /// The messages table. Its fjall lookups determine which messages are new.
     Message,
-    /// Its rows live only while their message does.
+    /// Rows exist only while their message does.
     OwnedByMessage,
     /// Keyed by Raft index: rows are made by the entry of that index.
     Indexed,
-    /// Only by a look at fjall.
+    /// No shortcut; fjall must be queried.
     None,
 }
 
-/// What the overlay says about a key.
+/// The overlay's entry for a key.
 #[derive(Clone)]
 pub(super) struct Slot<V> {
     /// `None`: there is no row.
     pub(super) row: Option<Arc<V>>,
     /// A layer below may hold the key, so that a deletion must be written.
     below: bool,
-    /// Not so: it was only read from below.
+    /// Whether the entry was modified, rather than only cached from a lower layer.
     dirty: bool,
 }
 
@@ -60,7 +60,8 @@ impl<K: Key, V: Row> Frozen for Layer<K, V> {
     }
 }
 
-/// About what a slot costs in memory beside key and row, bytes: its share of a tree node, and the `Arc`'s counts.
+/// About what a slot costs in memory beside key and row, bytes: its share of a tree node, and the
+/// `Arc`'s counts.
 const SLOT_BYTES: usize = 48;
 
 pub(super) struct OverlayTable<K, V> {
@@ -69,14 +70,15 @@ pub(super) struct OverlayTable<K, V> {
     pub(super) keyspace: Keyspace,
     pub(super) group: u32,
     kinship: Kinship,
-    /// [`Kinship::Indexed`]: higher indexes cannot lie below.
+    /// For [`Kinship::Indexed`] tables, the highest index that can be in a lower layer.
     floor: u64,
-    /// Nothing lies below: so it is for uploads, held items and the like on most days, and no look is needed.
+    /// Whether the lower layers are empty, so lookups can be skipped. Usually true for uploads and
+    /// held items.
     empty_below: bool,
-    /// Only the flushes of this table put rows there, so it stays true.
+    /// The key range fjall may hold. It stays accurate because only this table's flushes add rows.
     pub(super) stored: RefCell<StoredKeyRange>,
     shared: Arc<Shared>,
-    /// Estimate of the overlay.
+    /// Estimated memory use of the overlay in bytes.
     bytes: Cell<usize>,
 }
 
@@ -108,7 +110,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         self.bytes.get()
     }
 
-    /// Begins a new overlay; the former one is for the flush. `applied` is the index that it belongs to.
+    /// Freezes the overlay, which reflects index `applied`, for a flush and starts a new one.
     pub(super) fn freeze(&mut self, applied: u64) -> Option<(Keyspace, Arc<dyn Frozen>)> {
         debug_assert!(self.frozen.is_none(), "one flush at a time");
         self.floor = applied;
@@ -122,7 +124,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         Some((self.keyspace.clone(), layer))
     }
 
-    /// The frozen overlay is in fjall now.
+    /// Drops the frozen overlay once it is written to fjall.
     pub(super) fn thaw(&mut self) {
         let Some(frozen) = self.frozen.take() else {
             return;
@@ -133,7 +135,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         }
     }
 
-    /// Forgets what was only read: an idle group is not frozen, and its overlay must not grow.
+    /// Drops cached reads. An idle group is never frozen, so its overlay would otherwise grow.
     pub(super) fn drop_read_cache(&mut self) {
         self.overlay.get_mut().retain(|_, slot| slot.dirty);
         if self.overlay.get_mut().is_empty() {
@@ -141,7 +143,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         }
     }
 
-    /// The key cannot lie below the overlay, by what is known without a look.
+    /// Returns whether the key is known to be absent from the lower layers, without a lookup.
     fn is_new(&self, key: &K) -> bool {
         if self.empty_below {
             if self.kinship == Kinship::Message {
@@ -158,13 +160,13 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         }
     }
 
-    /// The overlay says nothing of `key`: whether a layer below may.
+    /// Returns whether a lower layer may hold `key`, which is not in the overlay.
     fn may_exist_in_lower_layer(&self, key: &K) -> bool {
         if self.is_new(key) {
             return false;
         }
         if let Some(slot) = self.frozen.as_ref().and_then(|frozen| frozen.get(key)) {
-            // It is in fjall, in this state, before the present overlay is written.
+            // The frozen entry reaches fjall before the current overlay does.
             return slot.row.is_some();
         }
         match self.kinship {
@@ -191,7 +193,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         self.bytes.set(self.bytes.get().saturating_sub(row));
     }
 
-    /// Reads fjall, and remembers what is found: most reads come before a write of the same key.
+    /// Reads a row from fjall and caches it, since most reads precede a write of the same key.
     fn read_from_store(&self, key: &K) -> Option<Arc<V>> {
         let bytes = key::prefixed(self.group, key);
         let may_hold = self.stored.borrow().may_hold(&bytes);
@@ -321,7 +323,8 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
         .peekable();
         let mut out = Vec::new();
         while out.len() < limit {
-            // The lowest key of all layers; where several hold it, the newest wins and the others move on.
+            // The lowest key of all layers; where several hold it, the newest wins and the others
+            // move on.
             let newest = upper.peek().map(|(key, _)| *key);
             let Some(key) = merged.lowest(newest) else {
                 break;
@@ -339,13 +342,13 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
     }
 }
 
-/// The two lower layers of a range, in step.
+/// Merges the frozen overlay and fjall for a range scan.
 struct Merge<'a, K: Key, V> {
     table: &'a OverlayTable<K, V>,
     frozen: Option<std::iter::Peekable<std::collections::btree_map::Range<'a, K, Slot<V>>>>,
-    /// `None`: it holds nothing of this range.
+    /// `None` if fjall has no rows in this range.
     fjall: Option<fjall::Iter>,
-    /// The next of fjall: its octets are decoded only if no layer above has the key.
+    /// The next row from fjall. Its value is decoded only if no newer layer has the key.
     next: Option<(K, fjall::UserValue)>,
 }
 
@@ -430,7 +433,7 @@ impl<'a, K: Key + 'static, V: Row + 'static> Merge<'a, K, V> {
         row
     }
 
-    /// Passes `key`, which a newer layer decided.
+    /// Skips `key`, which a newer layer overrides.
     fn skip(&mut self, key: &K) {
         if let Some(frozen) = &mut self.frozen {
             frozen.next_if(|(k, _)| *k == key);

@@ -1,4 +1,4 @@
-//! The durable rows against the rows in memory; crashes; torn journals; keys and rows as octets.
+//! Store tests: equivalence with in-memory rows, crashes, torn journals, and key and row encoding.
 
 mod config;
 mod cost;
@@ -15,7 +15,7 @@ use tempfile::TempDir;
 
 use super::*;
 
-/// A store in a directory of its own.
+/// A store in a temporary directory.
 pub(super) struct TestStore {
     dir: TempDir,
     store: Option<Store>,
@@ -46,7 +46,7 @@ impl TestStore {
         self.store.as_ref().unwrap()
     }
 
-    /// As after the death of the process: what was not flushed is gone.
+    /// Simulates a process crash, losing all unflushed changes.
     pub(super) fn crash(&mut self) {
         let groups = self.groups.len() as u32;
         self.groups.clear();
@@ -74,9 +74,9 @@ impl TestStore {
     }
 }
 
-/// Every row of a shard as text, with reads in pages so that ranges are seen to begin anywhere.
+/// Formats every row of a shard, reading in small pages to exercise range starts.
 pub(super) fn contents(rows: &mut impl Rows) -> Vec<String> {
-    /// One table; a macro, as each has types of its own.
+    /// Dumps one table. This is a macro because each table has different types.
     macro_rules! table {
         ($out:ident, $name:ident) => {
             let mut from = None;
@@ -113,7 +113,7 @@ pub(super) fn contents(rows: &mut impl Rows) -> Vec<String> {
     out
 }
 
-/// A message of which nothing matters but this.
+/// Returns a message with the given digest and extents, and placeholder values elsewhere.
 pub(super) fn message(digest: mail::Digest, body: Vec<queue::Extent>) -> queue::Message {
     use queue::Timestamp;
     queue::Message {

@@ -5,14 +5,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
-/// Octets of entries that all groups of a node may keep in RAM.
+/// Bytes of entries that all groups of a node may cache in total.
 pub const CACHE_BYTES: usize = 64 << 20;
-/// What is not on disk yet is let in up to twice the limit, or twice this: a message of entries always gets in.
+/// Unpersisted entries are admitted up to twice the larger of the limit and this value, so one
+/// append message always fits.
 const MIN_LIMIT: usize = 1 << 20;
-/// What an entry costs beside its octets, roughly: a node of the map and two reference counts.
+/// Approximate per-entry memory overhead: a map node and two reference counts.
 pub(super) const ENTRY_OVERHEAD: usize = 64;
 
-/// The octets of cached entries, counted for all groups of a node.
+/// Tracks the bytes of cached entries across all groups of a node.
 #[derive(Debug)]
 pub struct CacheBudget {
     used: AtomicUsize,
@@ -20,7 +21,7 @@ pub struct CacheBudget {
 }
 
 impl CacheBudget {
-    /// A budget of `limit` octets ([`CACHE_BYTES`]).
+    /// Creates a budget of `limit` bytes, normally [`CACHE_BYTES`].
     pub fn new(limit: usize) -> Arc<CacheBudget> {
         Arc::new(CacheBudget {
             used: AtomicUsize::new(0),
@@ -28,18 +29,20 @@ impl CacheBudget {
         })
     }
 
-    /// Octets cached now. It can pass the limit by what must not be evicted: entries that are not on disk yet.
+    /// Returns the cached bytes. This can exceed the limit, because unpersisted entries cannot be
+    /// evicted.
     pub fn used(&self) -> usize {
         self.used.load(Ordering::Relaxed)
     }
 
-    /// Octets above the limit.
+    /// Returns the bytes above the limit.
     pub(super) fn excess(&self) -> usize {
         self.used().saturating_sub(self.limit)
     }
 
-    /// So much is not on disk yet that no more may come. A follower whose disk stands still would else keep
-    /// 32 MiB for each of its groups, gigabytes on a node with many (cockroach#90314, etcd#14624, nats#7233).
+    /// Returns whether too much unpersisted data is cached to accept more. Otherwise a follower
+    /// with a hung disk would hold 32 MiB per group, or gigabytes per node (cockroach#90314,
+    /// etcd#14624, nats#7233).
     pub(super) fn is_exhausted(&self) -> bool {
         self.used() >= 2 * self.limit.max(MIN_LIMIT)
     }

@@ -7,13 +7,15 @@ use super::GroupLog;
 use super::budget::weight;
 
 impl GroupLog {
-    /// A leader's own proposals stay cached until they are handed out: raft-rs counts their data then, and would
-    /// take ever less of them if it were elided.
+    /// Keeps entries from `index` on cached. A leader's proposals must keep their data until
+    /// dispatched, when raft-rs subtracts it from the uncommitted size; otherwise it would accept
+    /// ever fewer proposals.
     pub(crate) fn pin_from(&mut self, index: u64) {
         self.pinned_from = index;
     }
 
-    /// No more entries may come from elsewhere until the disk has taken some; see [`super::CacheBudget`].
+    /// Returns whether incoming entries must be dropped until some are persisted. See
+    /// [`super::CacheBudget`].
     pub(crate) fn is_exhausted(&self) -> bool {
         self.budget.is_exhausted()
     }
@@ -37,7 +39,7 @@ impl GroupLog {
         self.uncache(gone);
     }
 
-    /// Lets the octets of entries up to `upto` go, which nobody is expected to ask for. They stay in the log.
+    /// Evicts the payloads of entries up to `upto`. The entries stay in the log.
     pub(crate) fn evict_to(&mut self, upto: u64) {
         let old = self.cached.range(..self.pinned_from.min(upto + 1));
         let old = old.map(|(&index, _)| index);

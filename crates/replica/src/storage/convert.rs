@@ -1,4 +1,4 @@
-//! Entries and hard states between raft-rs and the log.
+//! Converts entries and hard states between raft-rs and log types.
 
 use raft::eraftpb::{Entry as RaftEntry, EntryType, HardState as RaftHardState};
 

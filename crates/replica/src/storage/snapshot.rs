@@ -1,4 +1,5 @@
-//! Snapshots as raft-rs asks for them: what the driver has made is offered, what it has not is asked for later again.
+//! Serves raft-rs snapshot requests. A prepared snapshot is returned; otherwise the request is
+//! recorded and Raft retries later.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +10,7 @@ use raft::eraftpb::Snapshot;
 use super::GroupLog;
 use crate::membership::Membership;
 
-/// What is offered to whom, and who wants one.
+/// Prepared snapshots and pending requests, by peer.
 #[derive(Debug, Default)]
 pub(super) struct Offers {
     made: BTreeMap<u64, Snapshot>,
@@ -17,7 +18,8 @@ pub(super) struct Offers {
 }
 
 impl GroupLog {
-    /// Only "not now" may be answered in place of a snapshot: Raft takes any other error for the end of the world.
+    /// Returns the snapshot prepared for a peer. The only allowed error is "temporarily
+    /// unavailable"; raft-rs treats any other as fatal.
     pub(super) fn give_snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let fits = |s: &&Snapshot| {
             let index = s.get_metadata().index;
@@ -45,7 +47,7 @@ impl GroupLog {
         std::mem::take(self.offers.wanted.get_mut())
     }
 
-    /// A snapshot takes the place of everything; the members are its.
+    /// Resets the log to a snapshot and returns the snapshot's membership.
     pub(crate) fn reset_to(&mut self, snapshot: &Snapshot) -> Membership {
         let of = snapshot.get_metadata();
         self.before = (of.index, of.term);

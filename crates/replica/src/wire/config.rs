@@ -1,4 +1,4 @@
-//! Documents and their protobuf: in entries, in rows, and as they travel.
+//! Protobuf conversion of config documents for log entries, rows and RPCs.
 
 use std::sync::Arc;
 
@@ -9,18 +9,18 @@ use queue::config::{Audience, Document, Put, StoredDocument, Writer};
 
 use super::log::WireError;
 
-// What resources are compiled to must be what the queue takes.
+// The limits of compiled resources must match the queue's.
 const _: () = {
     assert!(resource::document::KEY_BYTES_MAX == queue::config::KEY_BYTES_MAX);
     assert!(resource::document::BODY_BYTES_MAX == queue::config::BODY_BYTES_MAX);
     assert!(proto::client::PUT_DOCUMENTS_MAX == queue::config::PUT_DOCUMENTS_MAX);
     assert!(proto::client::PUT_OCTETS_MAX == queue::config::PUT_OCTETS_MAX);
-    // Digest, generation and what frames key and body are less than 64 octets a document.
+    // The digest, generation and framing take less than 64 bytes per document.
     let framing = queue::config::PUT_DOCUMENTS_MAX * 64 + 512;
     assert!(queue::config::PUT_OCTETS_MAX + framing <= super::log::CONTEXT_MAX);
 };
 
-/// A Put as entries carry it.
+/// Converts a config write to its protobuf command.
 pub fn put_to_wire(put: &Put) -> v1::PutConfigCommand {
     v1::PutConfigCommand {
         writer: put.writer.to_string(),
@@ -50,7 +50,8 @@ pub fn put_from_wire(wire: v1::PutConfigCommand) -> Result<Put, WireError> {
     })
 }
 
-/// A Put as somebody asks for it: with its digest, and what is said of its bodies checked.
+/// Converts a client's config write request, computing its digest and verifying each document's
+/// SHA-256.
 ///
 /// # Errors
 /// [`WireError::Field`].
@@ -70,7 +71,7 @@ pub fn put_from_request(mut wire: v1::PutConfigCommand) -> Result<Put, WireError
     Ok(put)
 }
 
-/// A document as it travels.
+/// Converts a document to protobuf.
 pub fn document_to_wire(document: &Document) -> v1::ConfigDocument {
     v1::ConfigDocument {
         key: document.key.to_string(),
@@ -99,12 +100,12 @@ fn document_from_wire(wire: v1::ConfigDocument) -> Result<Document, WireError> {
         generation: wire.generation,
         audience,
         sha256: to_array_32("sha256", &wire.sha256)?,
-        // A body out of a frame would keep all of the frame.
+        // Copy the body, since a slice would keep the whole network frame alive.
         body: Bytes::copy_from_slice(&wire.body),
     })
 }
 
-/// An audience as it travels.
+/// Converts an audience to protobuf.
 pub fn audience_to_wire(audience: Audience) -> v1::ConfigAudience {
     match audience {
         Audience::All => v1::ConfigAudience::All,
@@ -114,7 +115,7 @@ pub fn audience_to_wire(audience: Audience) -> v1::ConfigAudience {
     }
 }
 
-/// A document's row.
+/// Encodes a stored document as a row.
 pub fn held_to_bytes(held: &StoredDocument) -> Vec<u8> {
     let row = v1::ConfigRow {
         document: Some(document_to_wire(&held.document)),
@@ -139,7 +140,7 @@ pub fn held_from_bytes(bytes: &[u8]) -> Result<StoredDocument, WireError> {
     })
 }
 
-/// A writer's row.
+/// Encodes a config writer as a row.
 pub fn writer_to_bytes(writer: &Writer) -> Vec<u8> {
     let row = v1::ConfigWriterRow {
         revision: writer.revision,

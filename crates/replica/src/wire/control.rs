@@ -8,7 +8,7 @@ use queue::control::{Cluster, ControlCommand, ControlState, LeadershipPause, Nod
 
 use super::log::WireError;
 
-/// The context of an entry of the control group.
+/// Encodes a control command as the context of a Raft entry.
 pub fn encode(command: &ControlCommand, cluster_time_ms: u64) -> Bytes {
     let version = command.min_version();
     let command = match command {
@@ -80,11 +80,10 @@ pub fn encode(command: &ControlCommand, cluster_time_ms: u64) -> Bytes {
     entry.encode_to_vec().into()
 }
 
-/// The command of an entry of the control group. `known`: the newest version of the state machine that this program claims
-/// to know.
+/// Decodes a control group entry. `known` is the newest supported state machine version.
 ///
 /// # Errors
-/// As [`super::log::decode`]: the replica cannot go on past this entry.
+/// As [`super::log::decode`]. The replica cannot proceed past this entry.
 pub fn decode(context: &[u8], known: u32) -> Result<ControlCommand, WireError> {
     let entry = v1::LogEntry::decode(context)?;
     super::log::check_version(entry.version, known)?;
@@ -270,7 +269,7 @@ fn placed_to_wire(((group, node), count): (&(u32, u64), &u32)) -> v1::PlacedRow 
     }
 }
 
-/// A node and its row, as commands, the state and peers carry it.
+/// Converts a node's ID and row to protobuf.
 pub fn node_to_wire(node: u64, row: &NodeRow) -> v1::AnnounceNodeCommand {
     v1::AnnounceNodeCommand {
         node,
@@ -282,10 +281,10 @@ pub fn node_to_wire(node: u64, row: &NodeRow) -> v1::AnnounceNodeCommand {
     }
 }
 
-/// The reverse of [`node_to_wire`].
+/// Inverse of [`node_to_wire`].
 ///
 /// # Errors
-/// The incarnation has not 16 octets.
+/// Fails if the incarnation is not 16 bytes long.
 pub fn node_from_wire(wire: v1::AnnounceNodeCommand) -> Result<(u64, NodeRow), WireError> {
     let row = NodeRow {
         incarnation: to_array_16("incarnation", &wire.incarnation)?,

@@ -1,12 +1,10 @@
-//! The log entry (`proto/postroad/v1/log.proto`) and the queue's own types.
+//! Converts between log entries (`proto/postroad/v1/log.proto`) and the queue's types.
 //!
-//! [`encode`] is what a leader does before it proposes, [`decode`] what every replica does before it applies, and
-//! [`facts_from_append`] is the door: what an edge sends is checked there, once, so that a row made of it stays
-//! below the size that the metadata store wants (see `state`) and a context below [`CONTEXT_MAX`].
-//!
-//! `decode` is strict: an entry of another version or with a command that this program does not know cannot be
-//! skipped (the replicas would differ from then on), so its error tells the person to upgrade and the caller halts
-//! the replica.
+//! A leader calls [`encode`] before proposing, and every replica calls [`decode`] before applying.
+//! [`facts_from_append`] validates an edge node's request once, so that its rows fit the metadata
+//! store's size limit (see `state`) and its context fits [`CONTEXT_MAX`]. \n`decode` is strict.
+//! Skipping an entry with an unknown version or command would make replicas diverge, so the error
+//! tells the operator to upgrade and the caller halts the replica.
 
 use bytes::Bytes;
 use mail::Ulid;
@@ -26,17 +24,17 @@ mod tests;
 pub use records::{batch_from_request, record_to_wire};
 pub use validate::*;
 
-/// Versions of the state machine up to this one are known to this program. `Config` can lower it: then the program
-/// behaves as an older one, which is how a cluster of two versions is tried.
+/// Newest supported state machine version. `Config` can lower it to emulate an older release in
+/// mixed-version tests.
 pub const STATE_MACHINE_VERSION: u32 = queue::version::NEWEST;
 
 const _: () = assert!(STATE_MACHINE_VERSION == proto::client::STATE_MACHINE);
 
-/// Longest context of an entry, octets. The edge answers 452 4.5.3 to the RCPT that would exceed 240 KiB, so that
-/// what the leader adds still fits.
+/// Maximum size of an entry's context in bytes. The edge replies 452 4.5.3 to a RCPT that would
+/// exceed 240 KiB, leaving room for the leader's additions.
 pub const CONTEXT_MAX: usize = 256 * 1024;
 
-/// Why an entry or a request cannot be taken.
+/// Error from decoding or validating an entry or request.
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
     /// Not protobuf, or not this schema.
@@ -48,12 +46,12 @@ pub enum WireError {
          run the version of postroad that the other replicas run"
     )]
     Version {
-        /// In the entry.
+        /// The entry's version.
         found: u32,
-        /// [`STATE_MACHINE_VERSION`], or what stands in its place.
+        /// The newest supported version: [`STATE_MACHINE_VERSION`] or its configured override.
         known: u32,
     },
-    /// A newer program wrote it.
+    /// The command is unknown, so a newer release wrote it.
     #[error(
         "the entry holds a command that this program does not know: run the version of postroad that the other \
          replicas run"
@@ -64,20 +62,20 @@ pub enum WireError {
         "the entry's command belongs to the {belongs} group, not to this one: the log is mixed up, do not start"
     )]
     WrongGroup {
-        /// Where it belongs.
+        /// The kind of group that the command belongs to.
         belongs: &'static str,
     },
     /// A field breaks a rule.
     #[error("{field}: {problem}")]
     Field {
-        /// Its name in the schema.
+        /// The field's name in the schema.
         field: &'static str,
         /// What is wrong.
         problem: String,
     },
 }
 
-/// The context of an entry. Its length is not checked here: see [`CONTEXT_MAX`].
+/// Encodes a shard entry's context. Does not check the length against [`CONTEXT_MAX`].
 pub fn encode(facts: &LogEntry) -> Bytes {
     encode_with_offset(facts, 0)
 }
@@ -91,10 +89,10 @@ pub fn encode_with_offset(facts: &LogEntry, clock_offset_ms: i64) -> Bytes {
     entry.encode_to_vec().into()
 }
 
-/// Decodes a shard's entry. `known`: the newest version of the state machine that this program claims to know.
+/// Decodes a shard entry. `known` is the newest supported state machine version.
 ///
 /// # Errors
-/// Any [`WireError`]: the replica cannot go on past this entry.
+/// Any [`WireError`]. The replica cannot proceed past this entry.
 pub fn decode(context: &[u8], known: u32) -> Result<LogEntry, WireError> {
     decode_with_offset(context, known).map(|(facts, _)| facts)
 }
@@ -114,8 +112,9 @@ pub fn decode_with_offset(context: &[u8], known: u32) -> Result<(LogEntry, i64),
     Ok((facts, entry.clock_offset_ms))
 }
 
-/// Whether an entry with this context brings mail: an append, or a part of a large one. Only the tags are read, as every
-/// follower asks this of every entry with data; what cannot be read counts as mail, and is judged when it is applied.
+/// Returns whether an entry carries new mail: an append or a body chunk. Only the protobuf tags are
+/// read, since followers call this for every entry with data. An undecodable context counts as mail
+/// and fails later, when applied.
 pub fn carries_mail(context: &[u8]) -> bool {
     use prost::encoding::{DecodeContext, decode_key, skip_field};
     let mut rest = context;
@@ -141,10 +140,10 @@ pub(super) fn check_version(found: u32, known: u32) -> Result<(), WireError> {
     Ok(())
 }
 
-/// An item as Settle, Lease and Admin requests name it.
+/// Converts a queue item reference from a Settle, Lease or Admin request.
 ///
 /// # Errors
-/// [`WireError::Field`] where the message id has not 16 octets or the reference is missing.
+/// [`WireError::Field`] if the reference is missing or the message ID is not 16 bytes long.
 pub fn item_ref(item: Option<v1::ItemRef>) -> Result<queue::ItemId, WireError> {
     from_wire::item(item)
 }
@@ -162,17 +161,17 @@ pub fn result_from_wire(result: v1::RecipientResult) -> Result<queue::RecipientR
     from_wire::result(result)
 }
 
-/// A recipient's result, for people and programs that ask.
+/// Converts a recipient's delivery result to protobuf.
 pub fn result_to_wire(result: &queue::RecipientResult) -> v1::RecipientResult {
     to_wire::result(result)
 }
 
-/// Who brought a message, for people and programs that ask.
+/// Converts a message's origin to protobuf.
 pub fn origin_to_wire(origin: &queue::Origin) -> v1::Origin {
     to_wire::origin(origin)
 }
 
-/// A message id of 16 octets.
+/// Parses a 16-byte message ID.
 ///
 /// # Errors
 /// [`WireError::Field`] for any other length.

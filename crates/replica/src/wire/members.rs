@@ -7,12 +7,12 @@ use proto::v1;
 use super::log::WireError;
 use crate::membership::Membership;
 
-/// The row of a group's members.
+/// Encodes a group's membership as a row.
 pub fn to_bytes(members: &Membership) -> Bytes {
     to_row(members).encode_to_vec().into()
 }
 
-/// A group's members as they travel.
+/// Converts a group's membership to protobuf.
 pub fn to_row(members: &Membership) -> v1::MembersRow {
     v1::MembersRow {
         voters: members.voters.clone(),

@@ -1,4 +1,5 @@
-//! Conversions between what the cores know and what travels or lies on disk. The cores derive no serialisation.
+//! Conversions between the core types and their network and disk formats. The core types derive no
+//! serialization.
 
 pub mod config;
 pub mod control;

@@ -1,5 +1,5 @@
-//! Raft messages in our own types, field by field. No byte from the network is parsed by rust-protobuf
-//! (RUSTSEC-2024-0437), and bodies move without a copy.
+//! Converts Raft messages field by field to and from Postroad's protobuf types. rust-protobuf never
+//! parses network input (RUSTSEC-2024-0437), and bodies are not copied.
 
 use prost::Message as _;
 use proto::v1;
@@ -7,9 +7,9 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::log::WireError;
 
-/// The message types that may come from the network, with their numbers on the wire. The others are for a node's own
-/// use: a `MsgPropose` from outside would be forwarded and could carry a membership change, a `MsgHup` or
-/// `MsgUnreachable` would let a peer steer us.
+/// Message types accepted from the network, with their wire numbers. The rest are local only: a
+/// remote `MsgPropose` would be forwarded and could carry a membership change, and `MsgHup` or
+/// `MsgUnreachable` would let a peer control this node.
 const TYPES: [(u32, MessageType); 11] = [
     (3, MessageType::MsgAppend),
     (4, MessageType::MsgAppendResponse),
@@ -24,7 +24,7 @@ const TYPES: [(u32, MessageType); 11] = [
     (18, MessageType::MsgRequestPreVoteResponse),
 ];
 
-/// To the wire. `None` for a message that never leaves a node.
+/// Converts a Raft message to protobuf. Returns `None` for local-only types.
 pub fn to_wire(group: u32, mut message: Message) -> Option<v1::RaftMessage> {
     let (number, _) = TYPES.iter().find(|(_, t)| *t == message.msg_type)?;
     let snapshot = message
@@ -55,10 +55,10 @@ pub fn to_wire(group: u32, mut message: Message) -> Option<v1::RaftMessage> {
     })
 }
 
-/// From the wire: the group and the message.
+/// Converts a protobuf message to its group number and Raft message.
 ///
 /// # Errors
-/// The sender's: a type that no peer may send, or an unknown type of entry.
+/// Fails on a local-only message type or an unknown entry type.
 pub fn from_wire(wire: v1::RaftMessage) -> Result<(u32, Message), WireError> {
     let kind = TYPES
         .iter()
@@ -128,7 +128,7 @@ fn entry_from_wire(wire: v1::RaftEntry) -> Result<Entry, WireError> {
     Ok(entry)
 }
 
-/// Octets that a message takes on the wire, roughly: what the transport's limits count.
+/// Returns a message's approximate wire size in bytes, as counted by the transport's limits.
 pub fn wire_size(message: &v1::RaftMessage) -> usize {
     const HEADER: usize = 64;
     HEADER

@@ -1,4 +1,4 @@
-//! A snapshot's manifest: what Raft carries of a snapshot, while its rows and bodies take another way.
+//! Snapshot manifests. Raft carries only the manifest; rows and bodies are sent out of band.
 
 use prost::Message as _;
 use proto::v1;
@@ -8,22 +8,22 @@ use super::log::WireError;
 use super::members;
 use crate::membership::Membership;
 
-/// The format of the records that this program writes and reads. Another one is refused by the receiver: a replica that
-/// is filled must run a version that knows it.
+/// The snapshot record format that this release writes and reads. Receivers reject any other
+/// format.
 pub const FORMAT: u32 = 1;
 
-/// A snapshot that the driver has made.
+/// Metadata of a snapshot created by the driver.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotMeta {
-    /// Names it, here and at the receiver.
+    /// Snapshot ID, shared by sender and receiver.
     pub id: u64,
-    /// The last entry that it contains: durably applied here.
+    /// Index of the last included entry, which the sender has durably applied.
     pub index: u64,
-    /// Its term.
+    /// Term of the last included entry.
     pub term: u64,
     /// The members as of that entry.
     pub members: Membership,
-    /// Octets of its live bodies, about.
+    /// Approximate total bytes of live bodies.
     pub body_bytes: u64,
 }
 
@@ -39,7 +39,7 @@ pub fn manifest(made: &SnapshotMeta) -> v1::SnapshotManifest {
     }
 }
 
-/// As Raft's snapshot, whose data is the manifest.
+/// Wraps a manifest in a raft-rs snapshot.
 pub fn to_raft(manifest: &v1::SnapshotManifest) -> Snapshot {
     let mut snapshot = Snapshot::default();
     let of = members::from_row(manifest.members.clone().unwrap_or_default());
@@ -51,18 +51,18 @@ pub fn to_raft(manifest: &v1::SnapshotManifest) -> Snapshot {
     snapshot
 }
 
-/// What a snapshot of Raft's says of itself.
+/// Extracts the metadata from a raft-rs snapshot.
 ///
 /// # Errors
-/// Its data is no manifest, or one of a format that this program does not know.
+/// Fails if its data is not a valid manifest or has an unknown format.
 pub fn from_raft(snapshot: &Snapshot) -> Result<SnapshotMeta, WireError> {
     from_manifest(v1::SnapshotManifest::decode(snapshot.get_data())?)
 }
 
-/// What a manifest says.
+/// Extracts the metadata from a manifest.
 ///
 /// # Errors
-/// Another format.
+/// Fails if the format is unknown.
 pub fn from_manifest(manifest: v1::SnapshotManifest) -> Result<SnapshotMeta, WireError> {
     if manifest.format != FORMAT {
         return Err(WireError::Field {

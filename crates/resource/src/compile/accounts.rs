@@ -31,14 +31,15 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// An account of the tenant sends from the domain, or from some of those that it stands for.
+    /// Returns true if one of the tenant's accounts sends from the declared domain, or from one
+    /// that it covers.
     pub(super) fn has_account(&self, tenant: &str, declared: &str) -> bool {
         let find = |domain: String| self.senders.get(&(tenant, domain)).copied();
         find(declared.into()).is_some()
             || covering_wildcards(declared).any(|it| find(it) == Some(true))
     }
 
-    /// After the domains, whose they are.
+    /// Compiles accounts. Runs after the domains, because it checks domain ownership.
     pub(super) fn accounts(&mut self, documents: &'a [Document]) {
         let domains = documents
             .iter()
@@ -100,7 +101,8 @@ fn covering_wildcards(domain: &str) -> impl Iterator<Item = String> {
     wildcards_of(domain).chain([EVERY_DOMAIN.to_owned()])
 }
 
-/// Clients that prove a password hash it as they are told before they say which one they have.
+/// Returns true if all verifiers share a salt. SCRAM sends the salt before it is known which
+/// password the client has.
 fn verifiers_share_salt(verifiers: &[String]) -> bool {
     let verifiers = verifiers.iter().map(|text| text.parse::<Verifier>());
     let verifiers: Vec<Verifier> = verifiers.flatten().collect();

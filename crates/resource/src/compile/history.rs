@@ -16,7 +16,7 @@ use crate::{encode, return_path};
 pub struct SinkFile {
     /// Its [`SinkSecrets::key`].
     pub key: DocumentKey,
-    /// Where they are.
+    /// The directory under `secrets/` that holds the secrets.
     pub secret_name: String,
     /// The caller fills this in, because the compiler reads no files.
     pub secrets: Option<SinkSecrets>,
@@ -68,7 +68,8 @@ impl Compiler<'_> {
         }
     }
 
-    /// Checks the fields of RelayDomains that name further domains: return paths and smart hosts' senders.
+    /// Checks the fields of RelayDomains that name further domains: return paths and smart hosts'
+    /// senders.
     pub(super) fn named_domains(&mut self, documents: &[Document]) {
         let domains = documents
             .iter()

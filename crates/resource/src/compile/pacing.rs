@@ -25,7 +25,7 @@ impl Compiler<'_> {
     }
 }
 
-/// Each such entry as its field and a warning.
+/// Returns the field path and a warning for each entry that cannot match.
 fn unused(spec: &PacingSpec, catalog: &Catalog) -> Vec<(String, String)> {
     let mut found = Vec::new();
     let tenants = catalog.known_names().tenants;

@@ -11,9 +11,9 @@ use crate::target::qualified_name;
 /// The login of a smart host, in the files of the directory `secrets/<secret_name>`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CredentialFile {
-    /// Namespace of what names it.
+    /// Namespace of the resource that references the credential.
     pub namespace: String,
-    /// Where it is.
+    /// The directory under `secrets/` that holds the credential.
     pub secret_name: String,
 }
 
@@ -22,14 +22,14 @@ pub struct CredentialFile {
 pub struct CaFile {
     /// Namespace of the resource that names it.
     pub namespace: String,
-    /// Where it is.
+    /// The directory under `secrets/` that holds the bundle.
     pub secret_name: String,
     /// The caller fills this in, because the compiler reads no files.
     pub bundle: Option<CaBundle>,
 }
 
 impl CaFile {
-    /// Its name and content, as a catalog keeps them.
+    /// Returns the bundle's name and content as a catalog entry.
     pub(super) fn entry(&self) -> (Arc<str>, Option<CaBundle>) {
         let name = qualified_name(&self.namespace, &self.secret_name);
         (name, self.bundle.clone())
@@ -37,7 +37,7 @@ impl CaFile {
 }
 
 impl Compiler<'_> {
-    /// Notes the CA bundles that a resource names.
+    /// Records the CA bundles that a resource references.
     pub(super) fn ca_files<'s>(
         &mut self,
         document: &Document,
@@ -50,7 +50,7 @@ impl Compiler<'_> {
         }));
     }
 
-    /// Notes whose files are to be read.
+    /// Records the smart host credentials whose files must be read.
     pub(super) fn credentials<'s>(
         &mut self,
         document: &Document,

@@ -7,16 +7,16 @@ use super::PacingBody;
 /// A RelayCluster as nodes need it.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct ClusterBody {
-    /// DNS servers, `ip:port`; empty: as the system says.
+    /// DNS servers as `ip:port`. Empty uses the system's.
     #[prost(string, repeated, tag = "1")]
     pub resolvers: Vec<String>,
-    /// When deferred mail is tried again.
+    /// The retry schedule for deferred mail.
     #[prost(message, optional, tag = "2")]
     pub retry: Option<RetryBody>,
     /// How much of addresses logs show: 0 all, 1 the domain, 2 nothing.
     #[prost(uint32, tag = "4")]
     pub log_addresses: u32,
-    /// What the relay is called, lower-case A-labels; empty: nobody said.
+    /// The relay's hostname as lowercase A-labels, or empty if unset.
     #[prost(string, tag = "3")]
     pub hostname: String,
     /// Token endpoints of smart hosts may be at private addresses.
@@ -25,7 +25,7 @@ pub struct ClusterBody {
     /// Domains and addresses that mail may be delivered to; empty: all.
     #[prost(string, repeated, tag = "6")]
     pub only_to: Vec<String>,
-    /// Who gets all other mail; empty: nobody.
+    /// The address that all other mail is redirected to, or empty for none.
     #[prost(string, tag = "7")]
     pub redirect_to: String,
     /// Retention of history; absent: the defaults.
@@ -73,19 +73,19 @@ pub struct NetworksBody {
     pub networks: Vec<String>,
 }
 
-/// When deferred mail is tried again.
+/// The retry schedule for deferred mail.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct RetryBody {
-    /// Seconds.
+    /// Delay after the first deferral, in seconds.
     #[prost(uint32, tag = "1")]
     pub first_seconds: u32,
-    /// Seconds.
+    /// Maximum delay between attempts, in seconds.
     #[prost(uint32, tag = "2")]
     pub max_seconds: u32,
-    /// Hours.
+    /// Age in hours at which mail is bounced.
     #[prost(uint32, tag = "3")]
     pub give_up_after_hours: u32,
-    /// Hours; 0: never.
+    /// Age in hours at which a delay notification is sent, or 0 for never.
     #[prost(uint32, tag = "4")]
     pub delay_notice_after_hours: u32,
 }
@@ -96,21 +96,22 @@ pub struct DomainBody {
     /// Lower-case A-label.
     #[prost(string, tag = "1")]
     pub domain: String,
-    /// Who answers for its mail: the resource's namespace.
+    /// The tenant responsible for the domain's mail: the resource's namespace.
     #[prost(string, tag = "2")]
     pub tenant: String,
-    /// Mail to it is accepted.
+    /// Present if mail to the domain is accepted.
     #[prost(message, optional, tag = "3")]
     pub inbound: Option<InboundBody>,
-    /// Mail from it is accepted.
+    /// Present if mail from the domain is accepted.
     #[prost(message, optional, tag = "4")]
     pub outbound: Option<OutboundBody>,
-    /// It is declared no more, and mail that waits still needs this. Then `domain` is a name that nobody has, and there is neither
-    /// `inbound` nor `outbound`: a node that does not know this field accepts nothing either.
+    /// Present if the domain was removed but queued mail still needs its settings. `domain` is then
+    /// a placeholder and `inbound` and `outbound` are absent, so older nodes accept no mail for it
+    /// either.
     #[prost(message, optional, tag = "5")]
     pub retired: Option<RetiredBody>,
-    /// What nodes need for it. The other fields do not show this, because the values of presets
-    /// look there like those that a person wrote.
+    /// The feature level that nodes need for this domain. It cannot be derived from the other
+    /// fields, where preset values look like explicit ones.
     #[prost(message, optional, tag = "6")]
     pub requirement: Option<Requirement>,
 }
@@ -118,38 +119,39 @@ pub struct DomainBody {
 /// A setting that older nodes would ignore.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Requirement {
-    /// As it is written in the resource.
+    /// The field's path in the resource.
     #[prost(string, tag = "1")]
     pub field: String,
-    /// The feature level from which nodes know it.
+    /// The first feature level that supports the field.
     #[prost(uint32, tag = "2")]
     pub feature_level: u32,
 }
 
-/// What a domain was that is declared no more: routes and signatures for mail that waits. Nothing is accepted on its terms.
+/// Routing and signing settings of a removed domain, kept for queued mail. No new mail is accepted
+/// under them.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct RetiredBody {
     /// Lower-case A-label.
     #[prost(string, tag = "1")]
     pub domain: String,
-    /// Where mail to it goes.
+    /// Routing for mail to the domain.
     #[prost(message, optional, tag = "2")]
     pub inbound: Option<InboundBody>,
-    /// How mail from it is signed.
+    /// Signing for mail from the domain.
     #[prost(message, optional, tag = "3")]
     pub outbound: Option<OutboundBody>,
-    /// Since when, ms since 1970.
+    /// Removal time in Unix milliseconds.
     #[prost(uint64, tag = "4")]
     pub since_ms: u64,
 }
 
-/// Mail to a domain.
+/// Settings for mail to a domain.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct InboundBody {
-    /// Its class.
+    /// The mail class.
     #[prost(string, tag = "1")]
     pub class: String,
-    /// Where it goes; empty: by MX.
+    /// Servers to deliver to. Empty means MX lookup.
     #[prost(message, repeated, tag = "2")]
     pub targets: Vec<TargetBody>,
     /// Which of its addresses exist; absent: all.
@@ -166,7 +168,7 @@ pub struct RecipientsBody {
     /// 0 Any, 1 List, 2 CallForward.
     #[prost(uint32, tag = "1")]
     pub mode: u32,
-    /// With 1: hashes of addresses and local parts ([`crate::Recipients::List`]), in order.
+    /// For mode 1: sorted hashes of addresses and local parts ([`crate::Recipients::List`]).
     #[prost(fixed32, repeated, tag = "2")]
     pub list: Vec<u32>,
 }
@@ -183,12 +185,13 @@ pub struct TargetBody {
     /// 0 Opportunistic, 1 Off, 2 Required, 3 Implicit.
     #[prost(uint32, tag = "3")]
     pub tls: u32,
-    /// With 2: Encrypted. Not a number of its own: a program that does not know it would refuse the whole domain, and might send its mail
-    /// elsewhere or in clear. As Required the mail waits there at worst.
+    /// With `tls` 2, selects Encrypted. It has no number of its own, because older nodes would
+    /// reject the whole domain and might misroute mail or send it in plaintext. Read as Required,
+    /// mail is at worst deferred.
     #[prost(bool, tag = "4")]
     pub any_certificate: bool,
-    /// The port of a server that speaks LMTP; 0: it speaks SMTP. Then `port` is 0, where nobody answers: with a program that does not know
-    /// this field mail waits, and is not refused by a server that it cannot speak with.
+    /// The LMTP port, or 0 for SMTP. If set, `port` is 0, so older nodes fail to connect and defer
+    /// mail instead of having it rejected by an LMTP server.
     #[prost(uint32, tag = "5")]
     pub lmtp_port: u32,
     /// Name of the [`CaBundleBody`] of the same namespace that is trusted for it; empty: none.
@@ -199,7 +202,7 @@ pub struct TargetBody {
 /// The certificates of a Secret that a `caSecretName` names.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CaBundleBody {
-    /// Each in DER.
+    /// DER-encoded certificates.
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub certificates: Vec<Vec<u8>>,
     /// A DeliveryPool names it in `egress.caSecretName`. Only the operator sets this, because its
@@ -208,29 +211,30 @@ pub struct CaBundleBody {
     pub of_pool: bool,
 }
 
-/// Mail from a domain.
+/// Settings for mail from a domain.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct OutboundBody {
-    /// Its class.
+    /// The mail class.
     #[prost(string, tag = "1")]
     pub class: String,
-    /// Whose clients may send, CIDR.
+    /// Client networks allowed to send, in CIDR notation.
     #[prost(string, repeated, tag = "2")]
     pub networks: Vec<String>,
-    /// Its mail should be signed, unless `signing` says otherwise: ask [`OutboundBody::signing`].
+    /// Whether mail should be signed. `signing` overrides this, so use [`OutboundBody::signing`].
     #[prost(bool, tag = "3")]
     pub sign: bool,
-    /// While no key can sign, it waits; else it goes unsigned.
+    /// If no key can sign, defer mail instead of sending it unsigned.
     #[prost(bool, tag = "4")]
     pub defer_unsigned: bool,
-    /// Relays that take its mail, in order; empty: those of the delivery nodes' pool.
+    /// Smart hosts in order of preference. Empty uses those of the delivery pool.
     #[prost(message, repeated, tag = "5")]
     pub smart_hosts: Vec<SmartHostBody>,
-    /// How much the clients of all networks together may send.
+    /// Sending limits shared by all networks.
     #[prost(message, optional, tag = "6")]
     pub limits: Option<LimitsBody>,
-    /// With smart hosts: how its mail is signed. Programs that do not know them would send it past them. They read `sign` and
-    /// `defer_unsigned`, find no key ([`KeyBody::signed_domain`]), and let it wait.
+    /// Signing settings for a domain with smart hosts. Older nodes would bypass the smart hosts.
+    /// They instead read `sign` and `defer_unsigned`, find no key ([`KeyBody::signed_domain`]) and
+    /// defer the mail.
     #[prost(message, optional, tag = "7")]
     pub signing: Option<SigningBody>,
     /// Domain of signed return paths; empty: the sender's address is kept.
@@ -242,7 +246,7 @@ pub struct OutboundBody {
 }
 
 impl OutboundBody {
-    /// How its mail is signed.
+    /// Returns the effective signing settings.
     pub fn signing(&self) -> SigningBody {
         let usual = SigningBody {
             sign: self.sign,
@@ -255,10 +259,10 @@ impl OutboundBody {
 /// How the mail of a domain is signed.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct SigningBody {
-    /// It should be.
+    /// Whether mail should be signed.
     #[prost(bool, tag = "1")]
     pub sign: bool,
-    /// While no key can sign, it waits; else it goes unsigned.
+    /// If no key can sign, defer mail instead of sending it unsigned.
     #[prost(bool, tag = "2")]
     pub defer_unsigned: bool,
 }
@@ -269,13 +273,13 @@ pub struct SmartHostBody {
     /// The server.
     #[prost(message, optional, tag = "1")]
     pub target: Option<TargetBody>,
-    /// Name of the [`CredentialBody`] of the same namespace; empty: nobody logs in.
+    /// Name of the [`CredentialBody`] in the same namespace, or empty for no login.
     #[prost(string, tag = "2")]
     pub secret: String,
-    /// Name to log in with; empty: as the credential says.
+    /// Login name. Empty uses the credential's.
     #[prost(string, tag = "3")]
     pub username: String,
-    /// Tokens in the place of a password.
+    /// OAuth settings, used instead of a password.
     #[prost(message, optional, tag = "4")]
     pub oauth: Option<OAuthBody>,
     /// The address that mail is sent from; empty: the author's.
@@ -284,7 +288,7 @@ pub struct SmartHostBody {
     /// Open connections of all delivery nodes; 0: as many as their pools allow.
     #[prost(uint32, tag = "6")]
     pub connections: u32,
-    /// Messages a minute of all delivery nodes; 0: any number.
+    /// Messages per minute across all delivery nodes, or 0 for no limit.
     #[prost(uint32, tag = "7")]
     pub messages_per_minute: u32,
     /// Recipients in any 24 hours; 0: any number.
@@ -293,16 +297,18 @@ pub struct SmartHostBody {
     /// Header fields that the host writes itself.
     #[prost(string, repeated, tag = "9")]
     pub rewrites: Vec<String>,
-    /// The credential is a certificate. Programs that do not know this look for a password, find none, and let the mail wait.
+    /// The credential is a certificate. Older nodes look for a password, find none and defer the
+    /// mail.
     #[prost(bool, tag = "10")]
     pub by_certificate: bool,
-    /// Domains and wildcards whose mail goes there; empty: those that no host names.
+    /// Recipient domains and wildcards routed to this host. Empty means all that no other host
+    /// lists.
     #[prost(string, repeated, tag = "11")]
     pub recipient_domains: Vec<String>,
-    /// Messages a second of all delivery nodes; 0: any number.
+    /// Messages per second across all delivery nodes, or 0 for no limit.
     #[prost(uint32, tag = "12")]
     pub messages_per_second: u32,
-    /// Messages an hour of all delivery nodes; 0: any number.
+    /// Messages per hour across all delivery nodes, or 0 for no limit.
     #[prost(uint32, tag = "13")]
     pub messages_per_hour: u32,
     /// Recipients in one transaction; 0: any number.
@@ -316,16 +322,16 @@ pub struct SmartHostBody {
     pub mechanism: String,
 }
 
-/// Where tokens come from.
+/// OAuth settings for a smart host.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct OAuthBody {
-    /// `https://`.
+    /// The token endpoint's `https://` URL.
     #[prost(string, tag = "1")]
     pub token_url: String,
     /// Id of the application at the provider.
     #[prost(string, tag = "2")]
     pub client_id: String,
-    /// What the token is asked for.
+    /// The requested OAuth scope.
     #[prost(string, tag = "3")]
     pub scope: String,
     /// 0 ClientSecret, 1 RefreshToken, 2 Certificate, 3 WorkloadIdentity (which nodes refuse).
@@ -333,39 +339,39 @@ pub struct OAuthBody {
     pub credential: u32,
 }
 
-/// How much may be sent in an hour, at all edge nodes together.
+/// Hourly sending limits across all edge nodes.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct LimitsBody {
-    /// 0: any number.
+    /// Messages per hour, or 0 for no limit.
     #[prost(uint32, tag = "1")]
     pub messages_per_hour: u32,
-    /// 0: any number.
+    /// Recipients per hour, or 0 for no limit.
     #[prost(uint32, tag = "2")]
     pub recipients_per_hour: u32,
 }
 
-/// An account for edge nodes. Whose it is the namespace in its key says.
+/// An account for edge nodes. Its tenant is the namespace in the document key.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct AccountBody {
     /// Name to log in with.
     #[prost(string, tag = "1")]
     pub username: String,
-    /// What is kept of its passwords (RFC 5803): never a password.
+    /// Password verifiers (RFC 5803), never plaintext passwords.
     #[prost(string, repeated, tag = "2")]
     pub verifiers: Vec<String>,
     /// `shop.example`, `*.shop.example` or `ann@shop.example`.
     #[prost(string, repeated, tag = "3")]
     pub senders: Vec<String>,
-    /// Its class; empty: that of the domain of its first sender.
+    /// The mail class. Empty uses the class of the first sender's domain.
     #[prost(string, tag = "4")]
     pub class: String,
-    /// Where it may log in from, CIDR; empty: from anywhere.
+    /// Networks allowed to log in, in CIDR notation. Empty allows all.
     #[prost(string, repeated, tag = "5")]
     pub networks: Vec<String>,
-    /// How much it may send.
+    /// The account's sending limits.
     #[prost(message, optional, tag = "6")]
     pub limits: Option<LimitsBody>,
-    /// It may not log in.
+    /// The account may not log in.
     #[prost(bool, tag = "7")]
     pub suspended: bool,
     /// The ServiceAccount, of the same namespace, that logs in with its tokens; empty: none.
@@ -373,10 +379,10 @@ pub struct AccountBody {
     pub service_account: String,
 }
 
-/// Who issues the tokens of ServiceAccounts.
+/// The issuer of ServiceAccount tokens.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct TokenIssuerBody {
-    /// As tokens name it.
+    /// The issuer's name, as it appears in tokens.
     #[prost(string, tag = "1")]
     pub issuer: String,
     /// Its public keys (RFC 7517).
@@ -384,13 +390,13 @@ pub struct TokenIssuerBody {
     pub jwks: String,
 }
 
-/// What delivery nodes log in to a smart host with.
+/// A sealed credential for logging in to a smart host.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct CredentialBody {
-    /// Which sealing key opens it.
+    /// Id of the sealing key.
     #[prost(string, tag = "1")]
     pub seal: String,
-    /// 12 octets.
+    /// The 12-byte nonce.
     #[prost(bytes = "bytes", tag = "2")]
     pub nonce: Bytes,
     /// A [`crate::seal::SecretBody`], and the tag of AES-256-GCM.
@@ -410,26 +416,26 @@ pub struct KeyBody {
     /// 1 RSA2048, 2 Ed25519.
     #[prost(uint32, tag = "3")]
     pub algorithm: u32,
-    /// It signs; else it was only sent ahead.
+    /// The key is used for signing. Otherwise it was only distributed in advance.
     #[prost(bool, tag = "4")]
     pub active: bool,
-    /// Which sealing key opens it.
+    /// Id of the sealing key.
     #[prost(string, tag = "5")]
     pub seal: String,
-    /// 12 octets.
+    /// The 12-byte nonce.
     #[prost(bytes = "bytes", tag = "6")]
     pub nonce: Bytes,
     /// The private key, PKCS#8 PEM, and the tag of AES-256-GCM.
     #[prost(bytes = "bytes", tag = "7")]
     pub sealed: Bytes,
-    /// The domain, when it has smart hosts. Then `domain` is a name that nobody has, so that programs that do not know smart hosts do
-    /// not sign, and let its mail wait ([`OutboundBody::signing`]).
+    /// The real domain, if it has smart hosts. `domain` is then a placeholder, so nodes without
+    /// smart host support find no key and defer the mail ([`OutboundBody::signing`]).
     #[prost(string, tag = "8")]
     pub domain_with_smart_hosts: String,
 }
 
 impl KeyBody {
-    /// The domain that it signs for.
+    /// Returns the domain that the key signs for.
     pub fn signed_domain(&self) -> &str {
         match self.domain_with_smart_hosts.as_str() {
             "" => &self.domain,
@@ -452,7 +458,7 @@ pub struct EventsBody {
 /// Automatic suppression.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct SuppressionBody {
-    /// It is on.
+    /// Whether automatic suppression is enabled.
     #[prost(bool, tag = "1")]
     pub automatic: bool,
     /// Days until an entry ends.
@@ -466,7 +472,7 @@ pub struct SinkBody {
     /// Where batches are posted.
     #[prost(string, tag = "1")]
     pub url: String,
-    /// It gets the events of every tenant.
+    /// The webhook receives the events of every tenant.
     #[prost(bool, tag = "2")]
     pub all_tenants: bool,
     /// Numbers of [`events::Kind`]; empty: all.
@@ -481,7 +487,7 @@ pub struct SinkBody {
     /// Seconds that an event may wait for its batch.
     #[prost(uint32, tag = "6")]
     pub batch_seconds: u32,
-    /// Nothing is sent.
+    /// Event delivery is suspended.
     #[prost(bool, tag = "7")]
     pub suspended: bool,
 }

@@ -1,6 +1,7 @@
-//! The part of a cluster's document that paces delivery. Fields are only added, and a tag is never used again.
+//! The part of a cluster's document that paces delivery. Fields are only added, and a tag is never
+//! used again.
 
-/// What a RelayCluster changes of the built-in providers and reply rules. Each node has those of its own program.
+/// A RelayCluster's overrides of the providers and reply rules that are built into each node.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PacingBody {
     /// Further providers, and changes to built-in ones.
@@ -20,30 +21,30 @@ pub struct PacingBody {
 /// A mailbox provider.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ProviderBody {
-    /// Its name.
+    /// The provider's name.
     #[prost(string, tag = "1")]
     pub name: String,
     /// Suffixes of its MX hosts, lower-case A-labels; empty: the built-in ones.
     #[prost(string, repeated, tag = "2")]
     pub mx: Vec<String>,
-    /// Absent: no limit was written.
+    /// The provider's limits, if any are set.
     #[prost(message, optional, tag = "3")]
     pub limits: Option<SharedLimitsBody>,
-    /// 0: the built-in value.
+    /// Messages per connection. 0 uses the built-in value.
     #[prost(uint32, tag = "4")]
     pub messages_per_connection: u32,
 }
 
-/// Limits of all delivery nodes together. 0: no limit; absent: not written.
+/// Limits shared by all delivery nodes. 0 means no limit, and absent means not set.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct SharedLimitsBody {
     /// Open connections.
     #[prost(uint32, optional, tag = "1")]
     pub connections: Option<u32>,
-    /// Messages a second.
+    /// Messages per second.
     #[prost(uint32, optional, tag = "2")]
     pub messages_per_second: Option<u32>,
-    /// Messages an hour.
+    /// Messages per hour.
     #[prost(uint32, optional, tag = "3")]
     pub messages_per_hour: Option<u32>,
 }
@@ -51,39 +52,40 @@ pub struct SharedLimitsBody {
 /// A tenant's share of delivery.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct TenantBody {
-    /// Its namespace.
+    /// The tenant's namespace.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// At least 1.
+    /// The tenant's scheduling weight, at least 1.
     #[prost(uint32, tag = "2")]
     pub weight: u32,
-    /// Absent: no limit.
+    /// The tenant's limits, if any.
     #[prost(message, optional, tag = "3")]
     pub limits: Option<SharedLimitsBody>,
 }
 
-/// What to do about certain replies.
+/// A rule that maps matching SMTP replies to an action.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ReplyRuleBody {
-    /// Its name.
+    /// The rule's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Empty: any next hop.
+    /// The provider that the rule applies to. Empty matches any next hop.
     #[prost(string, tag = "2")]
     pub provider: String,
-    /// As `421` or `4xx`; empty: any.
+    /// Reply code patterns, such as `421` or `4xx`. Empty matches any.
     #[prost(string, repeated, tag = "3")]
     pub codes: Vec<String>,
-    /// As `4.7.28` or `4.7.*`; empty: any, or none.
+    /// Enhanced status code patterns, such as `4.7.28` or `4.7.*`. Empty matches any or none.
     #[prost(string, repeated, tag = "4")]
     pub enhanced: Vec<String>,
     /// Phrases in lower case, with single spaces; empty: any text.
     #[prost(string, repeated, tag = "5")]
     pub text: Vec<String>,
-    /// 1 SlowDown, 2 FewerConnections, 3 PauseProvider, 4 PauseSender, 5 RetryLater, 6 Return, 7 Suppress.
+    /// 1 SlowDown, 2 FewerConnections, 3 PauseProvider, 4 PauseSender, 5 RetryLater, 6 Return, 7
+    /// Suppress.
     #[prost(uint32, tag = "6")]
     pub action: u32,
-    /// 0: the action's default.
+    /// Pause length in seconds. 0 uses the action's default.
     #[prost(uint32, tag = "7")]
     pub pause_seconds: u32,
 }

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// The one API version that is understood.
+/// The only supported API version.
 pub const API_VERSION: &str = "postroad.dev/v1alpha1";
 /// Namespace of a resource that names none; namespaces are tenants.
 pub const DEFAULT_NAMESPACE: &str = "default";
 /// Class of mail whose RelayDomain names none, and of all inbound mail.
 pub const DEFAULT_CLASS: &str = "default";
-/// The cluster that is meant when none is named.
+/// The default cluster name.
 pub const DEFAULT_CLUSTER: &str = "postroad";
 
 /// The cluster that a resource belongs to. It cannot be changed later.
@@ -45,8 +45,8 @@ pub struct LocalRef {
     pub name: String,
 }
 
-/// What a pool's pods get beyond what they need. A field that a pool sets replaces the cluster's. Kubernetes' own types
-/// are passed on as they are.
+/// Additional pod settings. A field set on a pool overrides the cluster's. Kubernetes types are
+/// passed through unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
@@ -86,56 +86,56 @@ pub struct Condition {
     #[serde(rename = "type")]
     #[cfg_attr(feature = "kube", schemars(length(min = 1, max = 316)))]
     pub type_: String,
-    /// Whether it holds.
+    /// Status of the condition.
     pub status: ConditionStatus,
-    /// Generation of the spec that this speaks of.
+    /// Generation of the spec that the condition is based on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 0)))]
     pub observed_generation: Option<i64>,
     /// When `status` last changed (RFC 3339).
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::date_time"))]
     pub last_transition_time: String,
-    /// Cause as one word, for programs.
+    /// Machine-readable reason, in one word.
     #[cfg_attr(feature = "kube", schemars(length(min = 1, max = 1024)))]
     pub reason: String,
-    /// Cause and remedy, for people.
+    /// Human-readable cause and remedy.
     #[cfg_attr(feature = "kube", schemars(length(max = 32768)))]
     pub message: String,
 }
 
-/// Of a [`Condition`].
+/// The status of a [`Condition`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum ConditionStatus {
-    /// It holds.
+    /// The condition is met.
     True,
-    /// It does not hold.
+    /// The condition is not met.
     False,
-    /// Not looked at yet, or it cannot be known now.
+    /// The condition has not been checked or cannot be determined.
     Unknown,
 }
 
-/// How much all edge nodes together take from clients in an hour.
+/// Hourly limits on mail accepted from clients, across all edge nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct HourlyLimits {
-    /// Messages an hour; 0: no limit.
+    /// Messages per hour; 0: no limit.
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 4294967295u32)))]
     pub messages_per_hour: u32,
-    /// Recipients an hour; 0: no limit.
+    /// Recipients per hour; 0: no limit.
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 4294967295u32)))]
     pub recipients_per_hour: u32,
 }
 
 impl HourlyLimits {
-    /// There are none.
+    /// Returns true if no limit is set.
     pub(crate) fn is_none(&self) -> bool {
         *self == HourlyLimits::default()
     }
 }
 
-/// Limits of all delivery nodes together. Mail beyond a limit waits.
+/// Limits shared by all delivery nodes. Mail over a limit waits in the queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
@@ -144,30 +144,30 @@ pub struct SharedLimitsSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 1000000)))]
     pub connections: Option<u32>,
-    /// Messages a second; 0: no limit.
+    /// Messages per second; 0: no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 1000000)))]
     pub messages_per_second: Option<u32>,
-    /// Messages an hour, spread evenly over it; 0: no limit.
+    /// Messages per hour, spread evenly; 0: no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 4294967295u32)))]
     pub messages_per_hour: Option<u32>,
 }
 
 impl SharedLimitsSpec {
-    /// No limit is written.
+    /// Returns true if no limit is set.
     pub(crate) fn is_none(&self) -> bool {
         *self == SharedLimitsSpec::default()
     }
 }
 
-/// Whether something outlives what declared it.
+/// Whether an object is kept after the resource that declared it is removed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum Retention {
-    /// Kept.
+    /// The object is kept.
     #[default]
     Retain,
-    /// Deleted too.
+    /// The object is deleted.
     Delete,
 }

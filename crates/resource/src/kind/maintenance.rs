@@ -11,14 +11,14 @@ pub struct MaintenanceWindow {
     #[serde(default)]
     #[cfg_attr(feature = "kube", schemars(length(max = 7)))]
     pub days: Vec<Weekday>,
-    /// Local time at which it opens, like `02:30`.
+    /// Local time at which the window opens, like `02:30`.
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 5)),
         schemars(extend("x-kubernetes-validations" = [{"rule": "self.matches('^([01]?[0-9]|2[0-3]):[0-5][0-9]$')", "message": "start is a time of day from 00:00 to 23:59"}]))
     )]
     pub start: String,
-    /// How long it stays open, minutes; it may extend past midnight.
+    /// Length of the window in minutes. It may extend past midnight.
     #[cfg_attr(feature = "kube", schemars(range(min = 5, max = 10080)))]
     pub duration_minutes: u32,
     /// IANA time zone, like `Europe/Berlin`. Absent: UTC.

@@ -1,8 +1,8 @@
-//! The resources with their defaults, field by field: one file for each kind, and what they share.
+//! The resource types and all their defaults, one module per kind.
 //!
-//! All defaults of Postroad's resources stand in these files. A field whose function does not exist yet is not here, so
-//! that writing it is an error and not a wish that nobody hears. Durations are integers with the unit in the name.
-//! The same types are read from files and, with the feature `kube`, are Kubernetes' custom resources.
+//! Fields are added only once implemented, so setting an unsupported field is an error instead of
+//! being ignored. Durations are integers with the unit in the name. The same types are read from
+//! files and, with the `kube` feature, serve as Kubernetes custom resources.
 
 #![cfg_attr(
     feature = "kube",

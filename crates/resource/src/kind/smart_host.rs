@@ -18,7 +18,7 @@ pub struct SmartHostSpec {
     #[serde(default = "submission_port")]
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 65535)))]
     pub port: u16,
-    /// Whether mail goes there under TLS. Absent: `Required` with `auth`, else `Opportunistic`.
+    /// TLS policy for this host. Absent: `Required` with `auth`, else `Opportunistic`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<SmartHostTls>,
     /// A Secret of the same namespace whose `ca.crt` holds CAs, or the server's own certificate,
@@ -27,28 +27,30 @@ pub struct SmartHostSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::secret_name"))]
     pub ca_secret_name: Option<String>,
-    /// How the relay logs in there. Absent: it does not.
+    /// How the relay logs in to this host. Absent: no login.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth: Option<SmartHostAuth>,
-    /// The address that all mail to this host is sent from, for providers that take mail from the account's own address only: it replaces
-    /// the author's in From and in the envelope, and the author moves to Reply-To. In a RelayDomain it cannot be in another
-    /// namespace's domain. Absent: mail is sent as it is.
+    /// Sender address for all mail to this host, for providers that accept only the account's own
+    /// address. It replaces the address in From and in the envelope, and the author moves to
+    /// Reply-To. In a RelayDomain it cannot be in another namespace's domain. Absent: the sender is
+    /// unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::address"))]
     pub sender: Option<String>,
-    /// Recipient domains whose mail goes to this host, as `partner.example` or `*.partner.example`. Their mail goes to no host that does not
-    /// name them. Empty: the host takes mail for all domains that no host names.
+    /// Recipient domains routed to this host, as `partner.example` or `*.partner.example`. Their
+    /// mail goes only to hosts that list them. Empty: the host takes all domains that no host
+    /// lists.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 64), inner(length(min = 1, max = 253)))
     )]
     pub recipient_domains: Vec<String>,
-    /// Whose host it is. Then the provider's documented limits hold where `limits` names none, and DKIM leaves the header fields unsigned
-    /// that the provider writes itself.
+    /// The provider that runs the host. Its documented limits become the defaults for `limits`, and
+    /// DKIM skips the header fields that it rewrites.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provider: Option<SmartHostProvider>,
-    /// What the host takes from this relay, from all delivery nodes together. Mail beyond a limit waits.
+    /// Limits for this host across all delivery nodes. Mail over a limit waits in the queue.
     #[serde(default, skip_serializing_if = "SmartHostLimitsSpec::is_none")]
     pub limits: SmartHostLimitsSpec,
 }
@@ -78,49 +80,50 @@ pub enum SmartHostProvider {
     Postmark,
 }
 
-/// What a smart host takes from all delivery nodes together.
+/// Limits for a smart host across all delivery nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct SmartHostLimitsSpec {
-    /// Open connections of all nodes together; nodes take turns when there are fewer connections than nodes. 0: as many as the pool's
-    /// limits allow. Absent: as `provider` has it, else 0.
+    /// Open connections of all nodes together; nodes take turns when there are fewer connections
+    /// than nodes. 0: as many as the pool's limits allow. Absent: as `provider` has it, else 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 10000)))]
     pub connections: Option<u32>,
-    /// Messages a second of all nodes together. 0 or absent: any number.
+    /// Messages per second across all nodes. 0 or absent: no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 1000000)))]
     pub messages_per_second: Option<u32>,
-    /// Messages a minute of all nodes together, spread evenly over it. 0: any number. Absent: as `provider` has it, else 0.
+    /// Messages per minute across all nodes, spread evenly. 0: no limit. Absent: the default of
+    /// `provider`, else 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 4294967295u32)))]
     pub messages_per_minute: Option<u32>,
-    /// Messages an hour of all nodes together, spread evenly over it. 0 or absent: any number.
+    /// Messages per hour across all nodes, spread evenly. 0 or absent: no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 4294967295u32)))]
     pub messages_per_hour: Option<u32>,
-    /// Recipients in any 24 hours. The queue counts them, so that a restart forgets none. 0: any number. Absent: as `provider` has it,
-    /// else 0.
+    /// Recipients in any 24 hours. The queue keeps the count, so it survives restarts. 0: no limit.
+    /// Absent: the default of `provider`, else 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 4294967295u32)))]
     pub recipients_per_day: Option<u32>,
-    /// Recipients in one transaction; the others follow in further transactions. 0: any number.
-    /// Absent: as `provider` has it, else 0.
+    /// Recipients per transaction; the rest follow in further transactions. 0: no limit. Absent:
+    /// the default of `provider`, else 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 4294967295u32)))]
     pub recipients_per_message: Option<u32>,
 }
 
 impl SmartHostLimitsSpec {
-    /// There are none.
+    /// Returns true if no limit is set.
     fn is_none(&self) -> bool {
         *self == SmartHostLimitsSpec::default()
     }
 }
 
 impl SmartHostSpec {
-    /// Whether mail goes there under TLS: as written, or as `auth` calls for.
+    /// Returns the configured TLS policy, or the default, which depends on `auth`.
     pub fn tls(&self) -> SmartHostTls {
         let usual = match self.auth {
             Some(_) => SmartHostTls::Required,
@@ -130,22 +133,24 @@ impl SmartHostSpec {
     }
 }
 
-/// Whether mail goes to a smart host under TLS. Absent: `Required` with `auth`, else `Opportunistic`, for without a login nothing secret
-/// travels but the mail.
+/// TLS policy for a smart host. Absent: `Required` with `auth`, to protect the credentials, else
+/// `Opportunistic`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum SmartHostTls {
-    /// By STARTTLS where it is offered, whatever the certificate; else in clear.
+    /// STARTTLS if offered, without verifying the certificate; otherwise plaintext.
     Opportunistic,
-    /// Only by STARTTLS, whatever the certificate: this protects from eavesdroppers, and not from a man in the middle.
+    /// STARTTLS is required, but the certificate is not verified. This protects against
+    /// eavesdropping but not a man in the middle.
     Encrypted,
-    /// Only by STARTTLS, and only to a server whose certificate is that of its host, of a known CA.
+    /// STARTTLS is required, with a certificate for the host from a trusted CA.
     Required,
     /// As `Required`, but TLS begins with the connection (RFC 8314).
     Implicit,
 }
 
-/// How the relay logs in to a smart host: with a password, with tokens that it gets for a client secret, or by the certificate that it shows.
+/// How the relay authenticates to a smart host: with a password, OAuth tokens or a client
+/// certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(
     feature = "kube",
@@ -177,10 +182,12 @@ pub struct SmartHostAuth {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::secret_name"))]
     pub secret_name: String,
-    /// The certificate by which the host knows this relay, in the place of a login. It is shown to that host only.
+    /// A client certificate to authenticate with instead of a login. It is presented only to this
+    /// host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_certificate: Option<ClientCertificateSpec>,
-    /// Name to log in with; with `oauth` the mailbox that mail is sent as. Absent: `username` of the Secret.
+    /// Name to log in with; with `oauth` the mailbox that mail is sent as. Absent: `username` of
+    /// the Secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(length(min = 1, max = 254)))]
     pub username: Option<String>,
@@ -220,30 +227,32 @@ impl SmartHostAuth {
         credential == Some(OAuthCredential::WorkloadIdentity)
     }
 
-    /// Name of the Secret that is needed there, whatever it holds. Empty with workload identity.
+    /// Returns the name of the Secret with the credentials or certificate. Empty with workload
+    /// identity.
     pub fn secret(&self) -> &str {
         let certificate = self.client_certificate.as_ref();
         certificate.map_or(&self.secret_name, |certificate| &certificate.secret_name)
     }
 }
 
-/// A certificate that the relay shows in the TLS handshake.
+/// A TLS client certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct ClientCertificateSpec {
-    /// A Secret of type kubernetes.io/tls of the same namespace. Without Kubernetes: the directory `secrets/<secretName>` beside the
-    /// resources, with files `tls.crt` and `tls.key`.
+    /// A Secret of type kubernetes.io/tls of the same namespace. Without Kubernetes: the directory
+    /// `secrets/<secretName>` beside the resources, with files `tls.crt` and `tls.key`.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::secret_name"))]
     pub secret_name: String,
 }
 
-/// Where tokens come from (RFC 6749 section 4.4).
+/// OAuth 2.0 token settings (RFC 6749 section 4.4).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct OAuthSpec {
-    /// The token endpoint, `https://`. It may be at a private address only with the RelayCluster's `access.privateTokenEndpoints`.
+    /// The token endpoint, `https://`. It may be at a private address only with the RelayCluster's
+    /// `access.privateTokenEndpoints`.
     #[serde(rename = "tokenURL")]
     #[cfg_attr(
         feature = "kube",
@@ -253,7 +262,8 @@ pub struct OAuthSpec {
     /// Id of the application at the provider.
     #[cfg_attr(feature = "kube", schemars(length(min = 1, max = 256)))]
     pub client_id: String,
-    /// What the token is asked for, like `https://outlook.office365.com/.default`. Absent: what the provider gives by itself.
+    /// The requested scope, like `https://outlook.office365.com/.default`. Absent: the provider's
+    /// default.
     #[serde(default)]
     #[cfg_attr(feature = "kube", schemars(length(max = 1024)))]
     pub scope: String,

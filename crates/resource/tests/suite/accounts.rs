@@ -1,4 +1,4 @@
-//! Who logs in, what it may send from, and what is wrong with an account.
+//! Tests for account logins, sender permissions and validation errors.
 
 use std::sync::Arc;
 
@@ -168,7 +168,7 @@ fn account_errors_suggest_a_fix() {
     assert!(output.contains("spec.verifiers: missing"), "{output}");
 }
 
-/// Each as people may write it who look for the place of a password.
+/// Each case is a plausible place for a user to put a password by mistake.
 #[test]
 fn misplaced_password_is_not_echoed() {
     for spec in [

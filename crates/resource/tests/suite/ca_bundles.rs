@@ -1,4 +1,4 @@
-//! Whose certificates are trusted for which server, and for how long.
+//! Tests for which CA bundles are trusted for which server, and for how long.
 
 use resource::encode::{ResourceId, ca_bundle};
 use resource::{CaBundle, Catalog, Documents, Route, retire};
@@ -15,7 +15,7 @@ fn inbound(domain: &str, target: Value) -> Value {
     json!({"domain": domain, "inbound": {"targets": [target]}})
 }
 
-/// Stands for the certificates of a namespace.
+/// Returns a dummy bundle that identifies a namespace.
 fn bundle(namespace: &str) -> CaBundle {
     [namespace.as_bytes().to_vec()].into()
 }
@@ -29,7 +29,7 @@ fn catalog(resources: &[(&str, &str, Value)]) -> Catalog {
     compiled.catalog()
 }
 
-/// What is trusted for the first server that takes the shop's mail to a domain.
+/// Returns the CA bundle of the first server that takes the shop's mail to `domain`.
 fn trusted(catalog: &Catalog, domain: &str) -> Option<CaBundle> {
     let name = match catalog.route_from(domain, 0, "shop", Some("shop.example")) {
         Route::Targets(targets) => targets[0].ca.clone(),

@@ -1,4 +1,4 @@
-//! The kinds as an API server would see them: what it fills in, what its rules refuse, and how large they are.
+//! Tests of the CRDs as an API server applies them: defaults, validation rules and size.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -10,10 +10,11 @@ use resource::{
 };
 use serde_json::{Value, json};
 
-/// Client-side apply keeps the whole object in an annotation of 262,144 octets; a fifth of that is a sane definition.
+/// Client-side apply stores the whole object in an annotation of at most 262,144 bytes. About a
+/// fifth of that is a reasonable limit.
 const DEFINITION_BYTES_MAX: usize = 60_000;
 
-/// By kind. Deriving them takes longer than any test here.
+/// Schemas by kind, cached because deriving them takes longer than any test here.
 static SCHEMAS: LazyLock<BTreeMap<String, Value>> = LazyLock::new(|| {
     let schema = |crd: &Value| crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"].clone();
     let crds = crds().into_iter();
@@ -25,7 +26,7 @@ fn schema(kind: &str) -> &'static Value {
     SCHEMAS.get(kind).expect("a kind of ours")
 }
 
-/// What the API server does before it validates.
+/// Applies schema defaults, as the API server does before validation.
 fn apply_defaults(schema: &Value, value: &mut Value) {
     if let (Some(properties), Value::Object(map)) = (schema["properties"].as_object(), &mut *value)
     {
@@ -50,7 +51,7 @@ pub fn object(kind: &str, name: &str, spec: Value) -> Value {
     object
 }
 
-/// The messages of rules that refuse it.
+/// Returns the messages of the validation rules that reject the object.
 fn refused(kind: &str, new: &Value, old: Option<&Value>) -> String {
     match Validator::new().validate(schema(kind), new, old) {
         Ok(_) => String::new(),
@@ -380,7 +381,7 @@ fn immutable_fields_cannot_be_changed() {
     assert_eq!(update("DkimKey", key(false), key(true)), "");
 }
 
-/// Goes through a schema and names what an API server or a rule's cost estimate would not like.
+/// Collects schema problems that an API server or its rule cost estimator would reject.
 fn faults(path: &str, schema: &Value, found: &mut Vec<String>) {
     let mut fault = |text: &str| found.push(format!("{path}: {text}"));
     if !schema["nullable"].is_null() {
@@ -444,7 +445,7 @@ fn domain_pattern_allows_names_and_wildcards() {
     let pattern =
         schema("RelayDomain")["properties"]["spec"]["properties"]["domain"]["pattern"].clone();
     let pattern = pattern.as_str().unwrap().replace('\\', "\\\\");
-    // Only rules are evaluated here, so it becomes one.
+    // Only rules are evaluated here, so wrap the pattern in a rule.
     let rule = json!({"rule": format!("self.matches('{pattern}')"), "message": "no domain"});
     let rule = json!({"type": "string", "x-kubernetes-validations": [rule]});
     for (domain, good) in [

@@ -1,4 +1,5 @@
-//! Verification, milters, block lists and TLS policies: from a file to what nodes ask, and past older programs.
+//! Tests for verification, milter, block list and TLS policy settings, including compatibility with
+//! older nodes.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ fn compile(kind: &str, spec: &str) -> Result<Compiled, String> {
     compile_dir(vec![("a.yaml".into(), text)]).map_err(|error| error.to_string())
 }
 
-/// What a node makes of a document that comes through the queue.
+/// Returns the catalog that a node builds from a document.
 fn read(document: &Document, body: &[u8]) -> Catalog {
     let mut documents = Documents::default();
     let rejected = documents.apply_changes([(document.key.clone(), body.to_vec().into())], []);
@@ -62,7 +63,7 @@ fn verification_reaches_nodes_as_it_is_written() {
 
 #[test]
 fn missing_or_unknown_verification_mode_means_report() {
-    // Domain, tenant, and `inbound` with its class: all that a program without the field writes.
+    // The encoding from a version without the field: domain, tenant, and `inbound` with its class.
     let older = b"\x0a\x09a.example\x12\x07default\x1a\x09\x0a\x07default";
     for inbound in ["{}", "{verification: Report}"] {
         assert_eq!(domain(inbound).body, &older[..], "{inbound}");
@@ -111,7 +112,7 @@ fn mta_sts_is_obeyed_and_dane_is_not_unless_the_pool_says_otherwise() {
             (MtaSts::Disabled, Dane::TrustResolver)
         );
     }
-    // Whom it trusts is never implied.
+    // Trusting the resolver must be explicit.
     let error = compile("DeliveryPool", "{dane: true}").err().unwrap();
     assert!(error.contains("write Disabled or TrustResolver"), "{error}");
 }

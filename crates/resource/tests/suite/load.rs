@@ -1,4 +1,4 @@
-//! Directories of resources: what they mean, and the exact text of what is wrong with them.
+//! Tests for loading resource directories, including exact error messages.
 
 use std::net::IpAddr;
 
@@ -340,7 +340,7 @@ fn leading_marker_and_empty_documents_are_ignored() {
     assert_eq!(catalog.counts(), (2, 3));
 }
 
-/// What a balancer's address is taken for, all the world would be.
+/// Mistaking a load balancer's address for a client's would give everyone its permissions.
 #[test]
 fn a_pool_says_where_clients_addresses_come_from() {
     let pool = |spec: &str| {
@@ -435,7 +435,7 @@ fn pools_have_defaults_and_bounds() {
     assert_eq!(edge.greeting_pause.as_secs(), 5);
     let disabled = edge.disabled_extensions.iter().map(|one| one.keyword());
     assert_eq!(disabled.collect::<Vec<_>>(), ["SMTPUTF8"]);
-    // What the edges are called, delivery must know.
+    // Delivery nodes need the edges' hostname to detect loops.
     assert_eq!(catalog.own_names().collect::<Vec<_>>(), ["mx.example.org"]);
     assert_eq!(catalog.edge_hostname(), Some("mx.example.org"));
     let wrong = "{hostname: 'mx:25', postmaster: nobody, greetingPauseSeconds: 61}";

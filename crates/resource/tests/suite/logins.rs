@@ -43,7 +43,7 @@ pub fn oauth(credential: &str) -> Value {
     json!({"tokenURL": "https://login.test/token", "clientId": "app", "credential": credential})
 }
 
-/// A RelayDomain's smart host after its way through a document.
+/// Returns a RelayDomain's smart host after encoding and decoding.
 fn decoded(host: Value) -> SmartHost {
     let compiled = compile(&[("RelayDomain", "shop", domain_with(host))]).unwrap();
     let catalog = compiled.catalog();

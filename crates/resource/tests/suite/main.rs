@@ -1,4 +1,4 @@
-//! What people declare: as files, as objects of an API server, and against each other.
+//! Integration tests for resources: as files, as API server objects, and in combination.
 
 mod accounts;
 mod ca_bundles;

@@ -7,11 +7,11 @@ use std::path::Path;
 /// First lines of snippets that configure other programs.
 const FOREIGN: &[&str] = &["apiVersion: v1", "transport_socket:", "global:", "volumes:"];
 
-/// What the page about accounts takes as given.
+/// The domain that the manual's accounts page assumes.
 const ACCOUNTS_DOMAIN: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
     metadata: {name: shop, namespace: team-a}\nspec: {domain: shop.example, outbound: {}}\n";
 
-/// The resource that a reader would put a fragment into.
+/// Wraps a YAML fragment in the resource that it belongs to.
 fn complete(fragment: &str) -> String {
     let head = "apiVersion: postroad.dev/v1alpha1\nmetadata: {name: snippet}";
     let nested = fragment.replace('\n', "\n    ");

@@ -1,4 +1,4 @@
-//! Who owns a name, over any claims in any order.
+//! Tests for domain ownership with arbitrary claims in any order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -129,7 +129,7 @@ fn disallowed_or_unproven_claims_do_not_reserve_domain() {
     assert_eq!(same[0].clone().unwrap_err().reason(), "NamespaceNotAllowed");
     assert_eq!(same[1], Ok(()));
 
-    // Where all namespaces count, the domain's owner is asked, unless the cluster says otherwise.
+    // If all namespaces are allowed, ownership must be proven by default.
     let mut all = all;
     all[1].proven = true;
     let dns = judged(&access(NamespacesFrom::All, None), &all);
@@ -197,7 +197,7 @@ proptest! {
                 prop_assert!(!one.spec.outbound.as_ref().unwrap().networks.contains(&"192.0.2.0/24".to_owned()));
             }
         }
-        // Whoever lost against another is younger than who holds, or than one that has to mend its networks.
+        // A losing claim is younger than the holder, even if the holder's networks are invalid.
         for (one, answer) in all.iter().zip(&answers) {
             if let Err(Refusal::DomainConflict { holder, .. }) = answer {
                 let other = all.iter().find(|other| format!("{}/{}", other.namespace, other.name) == *holder).unwrap();

@@ -1,4 +1,4 @@
-//! Providers, tenants and shared limits: what is declared, what is refused, and what nodes make of it.
+//! Tests for provider, tenant and shared limit settings.
 
 use prost::Message;
 use resource::document::{
@@ -18,7 +18,7 @@ fn compile(kind: &str, spec: &str) -> Result<Compiled, String> {
     compile_dir(vec![("a.yaml".into(), text)]).map_err(|error| error.to_string())
 }
 
-/// What a node makes of a RelayCluster's `spec.pacing`, or its faults.
+/// Compiles a RelayCluster's `spec.pacing` and returns the resulting pacing, or the errors.
 pub(crate) fn declared(pacing: &str) -> Result<Pacing, String> {
     let compiled = compile("RelayCluster", &format!("{{pacing: {pacing}}}"))?;
     Ok(Pacing::clone(compiled.catalog().pacing()))
@@ -253,7 +253,8 @@ fn a_smart_host_has_limits_for_the_second_and_the_hour() {
     );
 }
 
-/// Otherwise an upgrade would change documents and the files of pods, and older programs would refuse these files.
+/// Otherwise an upgrade would change documents and the files of pods, and older programs would
+/// refuse these files.
 #[test]
 fn absent_fields_are_not_serialized() {
     for spec in ["{}", "{pacing: {providers: [], builtInReplies: Enabled}}"] {

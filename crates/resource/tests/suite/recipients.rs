@@ -1,4 +1,4 @@
-//! `spec.inbound.recipients`: whom a domain has.
+//! Tests for `spec.inbound.recipients`.
 
 use mail::Mailbox;
 use prost::Message;

@@ -9,12 +9,12 @@ use crate::pacing::declared;
 /// Lines of provider, expected rule and reply, with tabs between them and `-` for none.
 const SAMPLES: &str = include_str!("../../src/pacing/replies.txt");
 
-/// These rules, without the built-in ones.
+/// Compiles these rules without the built-in ones.
 fn only(rules: &str) -> Result<Pacing, String> {
     declared(&format!("{{builtInReplies: off, replies: [{rules}]}}"))
 }
 
-/// The name of the rule for a reply of one line.
+/// Returns the name of the rule that matches a single-line reply.
 fn rule<'a>(pacing: &'a Pacing, provider: Option<&str>, line: &str) -> Option<&'a str> {
     let reply = ReplyParser::default().push(line.as_bytes());
     let reply = reply.expect(line).expect(line);

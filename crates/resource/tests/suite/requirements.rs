@@ -1,4 +1,4 @@
-//! Settings that older nodes do not know: which ones are noticed, and what those nodes get.
+//! Tests for detecting settings that need newer nodes, and for what older nodes receive.
 
 use prost::Message;
 use resource::document::ClusterBody;

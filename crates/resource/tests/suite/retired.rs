@@ -1,4 +1,4 @@
-//! Domains that are declared no more: they accept nothing, and mail that waits keeps its route and its signature.
+//! Tests for removed domains, which accept no mail while queued mail keeps its route and signing.
 
 use prost::Message;
 use resource::document::{InboundBody, OutboundBody};
@@ -7,7 +7,7 @@ use resource::{
     compile_dir, domain_of_key, load_dir, retire,
 };
 
-/// A RelayDomain as a file has it.
+/// Returns the YAML of a RelayDomain.
 fn text(namespace: &str, name: &str, spec: &str) -> String {
     format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {spec}\n"
@@ -38,7 +38,7 @@ fn take(documents: &mut Documents, all: &[&Document]) -> Catalog {
     documents.catalog(&Catalog::default())
 }
 
-/// Where mail goes that came before anything was retired.
+/// Returns the first target for mail accepted before any retirement.
 fn target(catalog: &Catalog, domain: &str) -> Option<String> {
     match catalog.route_at(domain, 1) {
         Route::Targets(targets) => Some(targets[0].host.to_string()),
@@ -46,7 +46,8 @@ fn target(catalog: &Catalog, domain: &str) -> Option<String> {
     }
 }
 
-/// Mail that waited for a domain that was deleted followed its MX records, which led back to the relay, and was returned.
+/// Without its route, queued mail would follow the domain's MX records, loop back to the relay and
+/// bounce.
 #[test]
 fn retired_domain_only_routes_and_signs_queued_mail() {
     let live = document("a", "shop", SHOP);
@@ -64,7 +65,7 @@ fn retired_domain_only_routes_and_signs_queued_mail() {
         Some("192.0.2.7")
     );
     assert_eq!((catalog.dkim(), signed.len()), (&*signed, 1));
-    // The domain may be somebody else's by now: what comes later goes where the DNS says.
+    // The domain may have a new owner, so later mail is routed by MX.
     let later = 7 + RETIREMENT_GRACE_MS + 1;
     assert_eq!(catalog.route_at("shop.example", later), Route::Mx);
     assert_eq!(catalog.route("shop.example"), Route::Mx);
@@ -78,7 +79,7 @@ fn retired_domain_only_routes_and_signs_queued_mail() {
     );
 }
 
-/// A RelayDomain's document as programs read it that know no retired ones.
+/// A RelayDomain's document as decoded by versions without retirement support.
 #[derive(Clone, PartialEq, prost::Message)]
 struct LegacyDomainBody {
     #[prost(string, tag = "1")]
@@ -130,7 +131,7 @@ fn redeclared_domain_takes_precedence_over_retired() {
         "b"
     );
     assert_eq!(&*catalog.dkim()[0].tenant, "a", "its mail is still signed");
-    // The same resource comes back, and says that nothing is signed.
+    // The same resource is declared again, with signing off.
     let back = "{domain: store.example, outbound: {networks: [10.0.0.0/8], dkim: {mode: 'Off'}}}";
     let catalog = take(&mut documents, &[&document("a", "shop", back)]);
     assert!(catalog.dkim().is_empty());

@@ -1,4 +1,4 @@
-//! Relays that take our outbound mail: whose, in which order, and how they are logged in to.
+//! Tests for smart host selection, order and login settings.
 
 use prost::Message;
 use resource::document::{DomainBody, KeyBody};
@@ -26,7 +26,7 @@ fn domain(namespace: &str, name: &str, spec: &str) -> String {
     )
 }
 
-/// The hosts of a route, or how else mail goes.
+/// Returns a route's smart host names, or `targets` or `mx`.
 fn hosts(route: Route) -> Vec<String> {
     match route {
         Route::SmartHosts(hosts) => hosts
@@ -80,7 +80,7 @@ fn mail_goes_by_its_senders_smart_hosts_then_the_pools_then_mx() {
         ),
         ("else.test", "shop", None, &["a.test", "b.test"]),
         ("in.example", "shop", Some("shop.example"), &["targets"]),
-        // Its own MX: a smart host would send it back.
+        // An inbound domain uses its own MX, since a smart host would send the mail back.
         ("mx.example", "shop", Some("shop.example"), &["mx"]),
     ] {
         let route = catalog.route_from(destination, 1, tenant, sender);
@@ -198,7 +198,7 @@ fn queued_mail_keeps_smart_hosts_of_removed_domain() {
     assert_eq!(route(&catalog, "shop"), ["one.test", "two.test"]);
     assert_eq!(route(&catalog, "bank"), ["mx"]);
 
-    // A directory that it left.
+    // The domain is removed from a directory.
     let next = compile(&domain(
         "shop",
         "other",
@@ -218,7 +218,7 @@ fn queued_mail_keeps_smart_hosts_of_removed_domain() {
     assert_eq!(route(&back, "shop"), ["mx"]);
 }
 
-/// A program that knows no smart hosts reads `sign`, `defer_unsigned` and the `domain` of keys.
+/// Nodes without smart host support read only `sign`, `defer_unsigned` and a key's `domain`.
 #[test]
 fn an_older_delivery_node_finds_no_key_and_lets_the_mail_wait() {
     let unsigned = OWN.replace("{smartHosts", "{dkim: {mode: Off}, smartHosts");

@@ -1,4 +1,5 @@
-//! Resources as people write and save them: the same result as of clean ones, or a message that names the cause.
+//! Tests for lenient parsing: variant spellings and encodings give the same result or a helpful
+//! error.
 
 use resource::{compile_dir, decode_text};
 
@@ -31,7 +32,7 @@ spec:
     maxSeconds: 3600
 ";
 
-/// The documents of a text, or what is wrong with it.
+/// Compiles a text and returns its documents or errors.
 fn compile_text(text: &str) -> Result<Vec<resource::Document>, String> {
     let compiled = compile_dir(vec![("a.yaml".into(), text.into())]);
     compiled
@@ -362,7 +363,7 @@ fn pasted_key_warns_and_wildcard_inherits_parent_keys() {
     );
 }
 
-/// An in-place copy, or a word processor, in each of the encodings that they have.
+/// Covers encodings and line endings produced by editors and by copy and paste.
 #[test]
 fn encodings_and_line_ends_of_a_whole_file_mean_the_same() {
     let clean = compile_text(CLEAN).unwrap();
@@ -381,7 +382,7 @@ fn encodings_and_line_ends_of_a_whole_file_mean_the_same() {
     }
 }
 
-/// Reading takes time by the size of a file, whatever it is cut into.
+/// Parsing time is proportional to file size, regardless of the number of documents.
 #[test]
 fn a_file_of_many_documents_is_read_in_one_go() {
     let one = |n: usize| {

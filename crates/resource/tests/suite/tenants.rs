@@ -1,4 +1,4 @@
-//! What a tenant may not declare.
+//! Tests for restrictions on what tenants may declare.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ fn resource(kind: &str, namespace: &str, spec: &str) -> String {
     )
 }
 
-/// What is wrong with a file; empty if nothing is.
+/// Returns a file's errors, or an empty string.
 fn problems(text: String) -> String {
     let loaded = load_dir(vec![("t.yaml".into(), text)]);
     loaded.err().map(|all| all.to_string()).unwrap_or_default()

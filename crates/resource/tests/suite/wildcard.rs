@@ -1,4 +1,4 @@
-//! `*.shop.example` and `*`: whom they are for, and what they never reach.
+//! Tests for what the wildcards `*.shop.example` and `*` match.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ fn load(documents: &[String]) -> Result<Catalog, String> {
     load_dir(vec![("a.yaml".into(), documents.concat())]).map_err(|error| error.to_string())
 }
 
-/// Who answers for mail that a client of 10.1.2.3 sends from a domain.
+/// Returns the tenant for mail that client 10.1.2.3 sends from a domain.
 fn sender<'c>(catalog: &'c Catalog, from: &str) -> Option<&'c str> {
     let client: IpAddr = "10.1.2.3".parse().unwrap();
     let principal = catalog.outbound_for(client, Some(from));
@@ -110,7 +110,7 @@ fn an_open_relay_cannot_be_declared_by_a_wildcard() {
     }
 }
 
-/// Who declares what in a cluster of Kubernetes, as (namespace, domain, age), and who is refused for which reason.
+/// Evaluates claims given as (namespace, domain, creation time) and returns each rejection reason.
 fn judged(claims: &[(&str, &str, i64)]) -> Vec<Result<(), &'static str>> {
     let access = Access {
         allowed_namespaces: AllowedNamespaces {
@@ -178,8 +178,8 @@ fn wildcard_claims_respect_cluster_and_older_holders() {
     assert_eq!(answers, expected);
 }
 
-/// Nodes of earlier versions read the domain of a document as one domain: they refuse these, and say so, instead of relaying for
-/// something else.
+/// Older nodes parse a document's domain as a plain name, so they reject wildcards with an error
+/// instead of misinterpreting them.
 #[test]
 fn older_nodes_reject_wildcard_documents() {
     for declared in ["*.shop.example", "*"] {

@@ -1,12 +1,12 @@
-//! Our login at the next hop (RFC 4954), between EHLO and the first message.
+//! Authentication with the next hop (RFC 4954), between EHLO and the first message.
 //!
-//! If the server refuses a mechanism, the next one is tried, once: servers advertise mechanisms
-//! that their password store cannot serve. More attempts would bring an account with a wrong
-//! password closer to a lockout. A server that fails to prove itself in SCRAM gets no second
-//! attempt, because that would reveal the password to it.
+//! If the server rejects a mechanism, one fallback is tried, because servers advertise mechanisms
+//! that their password store cannot serve. More attempts would risk locking out an account with a
+//! wrong password. A server that fails SCRAM verification gets no fallback, which would reveal the
+//! password to it.
 //!
-//! **Invariant:** nothing of the credentials leaves in clear, or reaches a log or a bounce
-//! through a reply that quotes it.
+//! **Invariant:** credentials are never sent without TLS, and never reach a log or bounce through a
+//! reply that quotes them.
 
 use std::collections::HashSet;
 
@@ -20,13 +20,14 @@ use crate::client::types::{Failure, Stage, Verdict};
 use crate::client::{NOISE_BYTES_SHOWN, Session, Step};
 use crate::limits;
 
-/// Challenges of one login: no mechanism has more than three, and a host must not hold us for ever.
+/// Maximum challenges per login, so that a host cannot stall the session. No mechanism needs more
+/// than three.
 const CHALLENGES_MAX: u32 = 8;
 
 /// Consecutive base64 characters that a reply must share with a response to count as quoting it.
 const QUOTE_CHARS_MIN: usize = 8;
-/// Bytes of a password that is hidden where a reply quotes it in clear. A shorter one would match
-/// within ordinary words.
+/// Minimum length in bytes of a password that is redacted from replies. A shorter one would match
+/// inside ordinary words.
 const PASSWORD_BYTES_MIN: usize = 4;
 const HIDDEN: &str = "(hidden)";
 
@@ -39,7 +40,8 @@ pub(super) struct Login {
     /// The permanent refusal of the first mechanism, while the fallback is in progress.
     refusal: Option<Failure>,
     exchange: Exchange,
-    /// The initial response, if it was too long for the command: it goes in the place of the first response.
+    /// An initial response too long for the AUTH command. It is sent after the first challenge
+    /// instead.
     withheld: Option<Secret>,
     challenges: u32,
     /// The responses so far, of both mechanisms, in base64.
@@ -47,7 +49,7 @@ pub(super) struct Login {
 }
 
 impl Session {
-    /// EHLO is answered, and TLS is as it shall be. Now comes the login, if there is one.
+    /// Starts authentication if credentials are configured. Called after EHLO and any STARTTLS.
     pub(super) fn log_in(&mut self) {
         let Some(credentials) = &self.config.login else {
             return self.ready();
@@ -113,7 +115,7 @@ impl Session {
         self.await_reply();
     }
 
-    /// The reply to AUTH, or to a response.
+    /// Handles the reply to AUTH or to a SASL response.
     pub(super) fn login_reply(&mut self, reply: Reply) {
         let Some(mut login) = self.login.take() else {
             return self.ready();
@@ -140,7 +142,8 @@ impl Session {
         }
         let response = match login.withheld.take() {
             Some(initial) => Ok(initial),
-            // Some servers ask in plain words; where these matter the mechanism misses them.
+            // Some servers send challenges in plain text. Treat those as empty; a mechanism that
+            // needs the content fails.
             None => {
                 let challenge = line::decode(&reply.text).unwrap_or_default();
                 let response = login.exchange.challenge(&challenge);
@@ -176,7 +179,7 @@ impl Session {
         self.login = Some(next);
     }
 
-    /// We do not log in: a person must do something.
+    /// Ends the session with an authentication failure that needs an administrator's attention.
     fn fail_login(&mut self, enhanced: EnhancedCode, text: String) {
         self.end(Failure {
             stage: Stage::Auth,
@@ -188,8 +191,8 @@ impl Session {
         });
     }
 
-    /// Whether the next hop no longer counts us as logged in: a token has ended, or the password was changed. Only a new session can log
-    /// in again.
+    /// Returns whether the reply means that the login is no longer valid, because a token expired
+    /// or the password changed. Only a new session can log in again.
     pub(super) fn login_expired(&self, step: Step, reply: &Reply, stage: Stage) -> bool {
         let can_ask = matches!(
             step,
@@ -197,7 +200,7 @@ impl Session {
         );
         let asks = match reply.code {
             535 => true,
-            // Some hosts say it of a recipient.
+            // Some hosts use 530 to reject a recipient.
             530 => {
                 FailureScope::classify(reply, stage, self.config.next_hop) == FailureScope::Setup
             }
@@ -207,8 +210,8 @@ impl Session {
     }
 }
 
-/// Servers quote the line that they reject, often cut short. The reply is logged, stored, and shown
-/// to the sender, who need not own the login.
+/// Redacts credentials from a reply. Servers quote the rejected line, often truncated, and the
+/// reply is logged, stored and shown to the sender, who may not own the login.
 fn redact_credentials(text: &str, sent: &[Secret], credentials: Option<&Credentials>) -> String {
     let sent = sent
         .iter()

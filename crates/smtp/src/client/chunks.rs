@@ -1,8 +1,9 @@
-//! Content by BDAT (RFC 3030 section 2). Chunks are pipelined among themselves (section 4.2), but not with the envelope.
+//! Sends content with BDAT (RFC 3030 section 2). Chunks are pipelined with each other (section
+//! 4.2), but not with the envelope.
 //!
-//! **Invariant:** LAST is written only after [`Answer::Proceed`](crate::client::Answer::Proceed), and that is asked for only when the
-//! next hop has taken every chunk before it. So no message completes with a part missing, and the one reply that is awaited after LAST is
-//! its own.
+//! **Invariant:** LAST is written only after [`Answer::Proceed`](crate::client::Answer::Proceed),
+//! which is requested only once the next hop has accepted every earlier chunk. So no message
+//! completes with a missing chunk, and the reply after LAST belongs to it.
 
 use std::io::Write;
 
@@ -14,15 +15,15 @@ use crate::client::{ClientState, Session, Step};
 use crate::dot::Encoder;
 use crate::limits;
 
-/// Octets of a BDAT command at most.
+/// Maximum length of a BDAT command in bytes.
 const COMMAND_BYTES_MAX: usize = "BDAT 18446744073709551615 LAST\r\n".len();
 
-/// Content that waits for its chunk.
+/// Content buffered for the next BDAT chunk.
 #[derive(Debug, Default)]
 pub(super) struct ChunkBuffer {
     pieces: Vec<Bytes>,
     size: usize,
-    /// Knows whether the last line has its end; it stuffs no dot here.
+    /// Tracks whether the last line is terminated. No dot-stuffing is applied.
     lines: Encoder,
 }
 
@@ -35,7 +36,7 @@ impl ChunkBuffer {
         }
     }
 
-    /// The next hop gets the same content as by DATA.
+    /// Terminates the last line, so that the content is the same as with DATA.
     fn finish_line(&mut self) {
         let mut end = Vec::new();
         self.lines.finish_line(&mut end);
@@ -45,7 +46,7 @@ impl ChunkBuffer {
     /// Writes the chunk that completes the message.
     pub(super) fn write_last(&mut self, out: &mut Vec<u8>) {
         out.reserve(COMMAND_BYTES_MAX + self.size);
-        // A Vec takes everything.
+        // Writing to a `Vec` cannot fail.
         let _ = write!(out, "BDAT {} LAST\r\n", self.size);
         for piece in self.pieces.drain(..) {
             out.extend_from_slice(&piece);
@@ -54,7 +55,8 @@ impl ChunkBuffer {
 }
 
 impl Session {
-    /// Whether content goes by BDAT. Not without PIPELINING: each chunk would wait for a reply, where DATA streams.
+    /// Returns whether content is sent with BDAT. Requires PIPELINING; otherwise each chunk would
+    /// wait for a reply, whereas DATA streams.
     pub fn uses_chunks(&self) -> bool {
         let allowed = self.config.chunking && !self.config.lmtp;
         allowed && self.extensions.chunking && self.extensions.pipelining
@@ -98,7 +100,7 @@ impl Session {
         self.expected.push_back(Step::Chunk);
     }
 
-    /// All content was given.
+    /// After the last content, waits for outstanding chunk replies and then asks to send LAST.
     fn await_chunks(&mut self) {
         if self.expected.is_empty() {
             self.state = ClientState::AtDot;
@@ -114,7 +116,8 @@ impl Session {
     /// The reply to a chunk that is not the last.
     pub(super) fn chunk_reply(&mut self, reply: Reply) {
         if !reply.is_success() {
-            // RFC 3030 section 2: no further chunk is sent. The session ends, as it does for a refusal within the content of DATA.
+            // RFC 3030 section 2: send no further chunk. End the session, as for a rejection during
+            // DATA.
             self.pending
                 .retain(|output| !matches!(output, Output::Write(_)));
             return self.end(self.failure_from_reply(reply, Stage::Body));
@@ -124,8 +127,10 @@ impl Session {
         }
     }
 
-    /// The reply finds fault with the command and not with the message (RFC 5321 4.2.1, x0z): a firewall or proxy passes the offer of
-    /// CHUNKING on and does not know BDAT. It reads content as commands, so the session is lost, and the message is deferred: the driver may send it by DATA.
+    /// Returns whether the reply rejects the BDAT command rather than the message (RFC 5321 4.2.1,
+    /// x0z). This happens when a firewall or proxy forwards CHUNKING but does not understand BDAT.
+    /// It then reads content as commands, so the session ends and the message is deferred; the
+    /// driver may retry with DATA.
     pub(super) fn bdat_is_unknown(&mut self, step: Step, reply: &Reply) -> bool {
         matches!(step, Step::Chunk | Step::FinalDot)
             && matches!(reply.code, 500..=504)

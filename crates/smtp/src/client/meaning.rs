@@ -1,5 +1,5 @@
-//! What a reply means, decided in one place: only what is about the message, its sender or its recipient returns mail. The
-//! table is in `rules`; it stands in `docs/next-hop-replies.md` too, and a test compares the two.
+//! Classifies the replies of next hops. Only rejections of the message, its sender or its recipient
+//! cause a bounce. The table is in `rules`, and a test compares it with `docs/next-hop-replies.md`.
 
 use std::net::IpAddr;
 
@@ -15,35 +15,37 @@ mod rules;
 pub use reason::{reason, reason_from_reply};
 use rules::RULES;
 
-/// Octets of a reply's text that are looked at: a server may write much more, and none says at its end what it is about.
+/// Maximum bytes of reply text examined. Replies can be much longer, but the cause comes early.
 const TEXT_BYTES_READ: usize = 4096;
 
-/// Exchange gives its reasons names that look like those of hosts: `STOREDRV.Submission.Exception:SubmissionQuotaExceededException`.
+/// Prefix of Exchange error names, which look like host names:
+/// `STOREDRV.Submission.Exception:SubmissionQuotaExceededException`.
 const EXCHANGE: &str = "storedrv.";
 
-/// Whose server the next hop is.
+/// How the next hop was chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum NextHop {
-    /// The recipient's own, found by MX or by its address.
+    /// The recipient's own server, found by MX or address lookup.
     #[default]
     Mx,
-    /// One that was declared: a target of the recipient's domain, or a smart host. It should take mail from this relay.
+    /// A configured target of the recipient's domain, or a smart host. It is expected to accept
+    /// mail from this relay.
     Declared,
 }
 
-/// What a refusal is about.
+/// What a rejection applies to, which determines whether the mail bounces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FailureScope {
-    /// The message, its sender or its recipient: 5yz returns it.
+    /// The message, its sender or its recipient. A 5xx reply bounces the mail.
     Message,
-    /// This session or the host: the mail waits.
+    /// The session or the host. The mail is deferred.
     Session,
-    /// How this relay is set up: the mail waits, and a person must do something.
+    /// This relay's setup. The mail is deferred, and an administrator must act.
     Setup,
 }
 
 impl FailureScope {
-    /// What a reply that is no success is about.
+    /// Classifies a negative reply.
     pub fn classify(reply: &Reply, stage: Stage, hop: NextHop) -> FailureScope {
         let words = ReplyText::normalize(&reply.text, stage);
         let mut rules = RULES.iter();
@@ -52,14 +54,14 @@ impl FailureScope {
     }
 }
 
-/// A row of the table. An empty list is any.
+/// A rule for classifying replies. An empty list matches anything.
 struct Rule {
     stages: &'static [Stage],
     codes: CodePattern,
     enhanced: &'static [StatusPattern],
-    /// One of them stands in the text ...
+    /// The text must contain one of these phrases.
     phrases: &'static [&'static str],
-    /// ... and one of these.
+    /// The text must also contain one of these phrases.
     and_phrases: &'static [&'static str],
     declared_only: bool,
     scope: FailureScope,
@@ -69,20 +71,20 @@ struct Rule {
 }
 
 enum CodePattern {
-    /// 4yz and 5yz.
+    /// Any 4xx or 5xx code.
     Any,
     Permanent,
     These(&'static [u16]),
 }
 
-/// A part of the enhanced codes; the class is that of the reply.
+/// A pattern for enhanced status codes. The class is not compared.
 #[derive(PartialEq)]
 enum StatusPattern {
-    /// None is given.
+    /// The reply has no enhanced code.
     Absent,
-    /// With this subject.
+    /// Any code with this subject.
     Subject(u16),
-    /// With a subject, and from one detail to another.
+    /// A subject and an inclusive range of details.
     Details(u16, u16, u16),
 }
 
@@ -126,12 +128,13 @@ impl StatusPattern {
     }
 }
 
-/// A reply's text as plain words, lower case, with a space around each. Mail addresses, host names and numbers with dots are
-/// left out: the user `michelo@helo.example` says nothing of HELO. An IP address becomes [`ReplyText::IP`].
+/// Reply text normalized to lower-case, space-delimited words. Email addresses, host names and
+/// dotted numbers are dropped, so that `michelo@helo.example` does not match HELO. IP addresses
+/// become [`ReplyText::IP`].
 struct ReplyText(String);
 
 impl ReplyText {
-    /// Stands for any IP address, also in the table.
+    /// Placeholder for any IP address, also used in the rule phrases.
     const IP: &'static str = "192.0.2.1";
 
     fn normalize(text: &str, stage: Stage) -> ReplyText {
@@ -176,7 +179,7 @@ impl ReplyText {
 
     fn contains_phrase(&self, phrase: &str) -> bool {
         let words = self.0.as_bytes();
-        // A space stands before the first word and after the last one.
+        // The text starts and ends with a space, so `at - 1` is in bounds.
         let stands_alone =
             |at: usize| words[at - 1] == b' ' && words.get(at + phrase.len()) == Some(&b' ');
         let mut found = self.0.match_indices(phrase);

@@ -1,4 +1,4 @@
-//! What replies become for a recipient; what they mean says `meaning`.
+//! Converts replies into per-recipient outcomes. Classification is in `meaning`.
 
 use mail::code::report;
 use mail::{EnhancedCode, Reply};
@@ -7,7 +7,7 @@ use crate::client::meaning::{FailureScope, NextHop};
 use crate::client::types::{Failure, RecipientOutcome, Stage, Verdict};
 
 impl Stage {
-    /// For people: when something happened.
+    /// Returns a phrase for error messages that describes this stage, such as "after MAIL".
     pub fn during(self) -> &'static str {
         match self {
             Stage::Greeting => "before the greeting",
@@ -26,7 +26,8 @@ impl Stage {
 }
 
 impl Verdict {
-    /// 5yz fails for good where it is about the message (RFC 5321 4.2.1). Everything else that is no success comes again.
+    /// A 5xx reply about the message fails permanently (RFC 5321 4.2.1). Every other rejection is
+    /// retried.
     fn from_rejection(reply: &Reply, about: FailureScope) -> Verdict {
         match reply.is_permanent() && about == FailureScope::Message {
             true => Verdict::Failed,
@@ -34,15 +35,16 @@ impl Verdict {
         }
     }
 
-    /// The next hop's enhanced code with the class of the verdict: who read 5 of mail that waits would give up its recipient
-    /// (RFC 3463 section 2). X.0.0 where it gave none (section 3.1: undefined).
+    /// Returns the reply's enhanced code with its class set from the verdict, because class 5 on
+    /// deferred mail would signal a permanent failure (RFC 3463 section 2). Defaults to X.0.0
+    /// (section 3.1: undefined).
     fn enhanced(self, reply: &Reply, stage: Stage) -> EnhancedCode {
         let class = match self {
             Verdict::Delivered => 2,
             Verdict::Deferred => 4,
             Verdict::Failed => 5,
         };
-        // A success where none was due is no success of anything.
+        // Ignore a success code unless the message was delivered.
         match reply.enhanced.filter(|code| code.class != 2 || class == 2) {
             Some(code) => EnhancedCode { class, ..code },
             None if stage == Stage::Greeting => report::NOT_ACCEPTING,
@@ -52,7 +54,7 @@ impl Verdict {
 }
 
 impl Failure {
-    /// The next hop's own words.
+    /// Builds a failure by classifying the next hop's reply.
     pub(super) fn from_reply(reply: Reply, stage: Stage, hop: NextHop) -> Failure {
         let about = match reply.is_success() {
             true => FailureScope::Session,
@@ -61,7 +63,7 @@ impl Failure {
         Failure::with_scope(reply, stage, about)
     }
 
-    /// The same, if it is known what they are about.
+    /// Builds a failure from a reply whose scope is already known.
     pub(super) fn with_scope(reply: Reply, stage: Stage, about: FailureScope) -> Failure {
         let verdict = Verdict::from_rejection(&reply, about);
         Failure {
@@ -74,7 +76,7 @@ impl Failure {
         }
     }
 
-    /// The same for one recipient.
+    /// Converts the failure into an outcome for one recipient.
     pub(super) fn outcome(&self, ambiguous: bool) -> RecipientOutcome {
         RecipientOutcome {
             verdict: self.verdict,
@@ -89,7 +91,7 @@ impl Failure {
 }
 
 impl RecipientOutcome {
-    /// What a reply means for one recipient.
+    /// Builds a recipient's outcome from a reply.
     pub(super) fn from_reply(reply: &Reply, stage: Stage, hop: NextHop) -> RecipientOutcome {
         if !reply.is_success() {
             return Failure::from_reply(reply.clone(), stage, hop).outcome(false);

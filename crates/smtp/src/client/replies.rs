@@ -1,4 +1,5 @@
-//! What each reply changes (RFC 5321 section 4.3.2; with PIPELINING, RFC 2920 section 3.1).
+//! The client's state transitions for each reply (RFC 5321 section 4.3.2; with PIPELINING, RFC 2920
+//! section 3.1).
 
 use mail::Reply;
 use mail::code::report;
@@ -12,7 +13,8 @@ impl Session {
     pub(super) fn reply(&mut self, reply: Reply) {
         let stage = self.stage();
         let Some(step) = self.expected.pop_front() else {
-            // Nothing was asked. Within content it is a refusal come early, else a farewell; both end the session.
+            // An unsolicited reply is an early rejection during content, or else a closing notice.
+            // Both end the session.
             self.output.clear();
             return self.end(self.failure_from_reply(reply, stage));
         };
@@ -27,13 +29,14 @@ impl Session {
             Step::Ehlo => self.ehlo_reply(reply),
             Step::StartTls => self.starttls_reply(reply),
             Step::Auth => self.login_reply(reply),
-            // A server that knows no EHLO knows no STARTTLS.
+            // A server without EHLO cannot offer STARTTLS.
             Step::Helo if reply.is_success() && self.required_tls_missing() => {
                 self.fail_tls_required()
             }
             Step::Helo if reply.is_success() => self.log_in(),
             Step::Helo => self.end(self.failure_from_reply(reply, stage)),
-            // It is an answer to what was before: the next message comes again, on another connection.
+            // A failed RSET concerns the previous transaction, so retry the new message on another
+            // connection.
             Step::Reset if !reply.is_success() => self.end(Failure {
                 stage,
                 verdict: Verdict::Deferred,
@@ -52,7 +55,7 @@ impl Session {
     }
 
     fn greeting_reply(&mut self, reply: Reply) {
-        // 220 by the book, but some say 200 or 250.
+        // The standard code is 220, but some servers send 200 or 250.
         if !reply.is_success() {
             return self.end(self.failure_from_reply(reply, Stage::Greeting));
         }
@@ -73,7 +76,7 @@ impl Session {
             }
             return self.log_in();
         }
-        // RFC 5321 3.2: a server that does not know EHLO knows HELO. 4yz says "later" of both.
+        // RFC 5321 3.2: fall back to HELO if EHLO is unsupported. A 4xx reply applies to both.
         if reply.is_permanent() && !self.config.lmtp {
             self.commands.push_back(Step::Helo);
             return self.send_commands();
@@ -86,7 +89,7 @@ impl Session {
         own_mark.is_some_and(|mark| mark.matches_reply(reply))
     }
 
-    /// The mail waits, because a route is wrong and can be corrected.
+    /// Defers the mail because the route leads back to this relay, which can be corrected.
     fn fail_routing_loop(&mut self) {
         self.end(Failure {
             stage: Stage::Hello,
@@ -110,7 +113,7 @@ impl Session {
             self.state = ClientState::TlsHandshake;
             return self.pending.push_back(Output::StartTls);
         }
-        // RFC 3207 section 4: the client decides whether to go on without.
+        // RFC 3207 section 4: the client decides whether to continue without TLS.
         match self.required_tls_missing() {
             true => self.end(Failure {
                 verdict: Verdict::Deferred,
@@ -121,12 +124,12 @@ impl Session {
         }
     }
 
-    /// TLS must be, and is not offered. The next attempt may find it.
+    /// Defers the mail because TLS is required but not offered.
     fn fail_tls_required(&mut self) {
         self.end(Failure {
             stage: Stage::StartTls,
             verdict: Verdict::Deferred,
-            // Where we have an account we should know the right port.
+            // With credentials configured, this is a setup problem, such as a wrong port.
             scope: match self.config.login {
                 Some(_) => FailureScope::Setup,
                 None => FailureScope::Session,
@@ -137,7 +140,7 @@ impl Session {
         });
     }
 
-    /// The handshake is done: all begins anew (RFC 3207 section 4.2).
+    /// Restarts the session with EHLO after the TLS handshake (RFC 3207 section 4.2).
     pub(super) fn tls_established(&mut self) {
         self.tls = true;
         self.extensions = Extensions::default();
@@ -173,7 +176,8 @@ impl Session {
             Step::Data => return self.data_reply(reply),
             Step::Chunk => return self.chunk_reply(reply),
             Step::FinalDot => {
-                // RFC 3030 section 2: after a failed BDAT only RSET makes the state of the transaction known.
+                // RFC 3030 section 2: after a failed BDAT only RSET makes the state of the
+                // transaction known.
                 self.needs_reset = current.chunks.is_some() && !reply.is_success();
                 let outcome = final_outcome(&reply, stage, hop);
                 current.decide_rest(&outcome);
@@ -192,7 +196,8 @@ impl Session {
         match (reply.is_intermediate(), current.accepted().is_empty()) {
             (true, false) => return self.ask_content(),
             (true, true) => {
-                // RFC 2920 3.1: it waits for content although nobody is to get it; the end of content ends that.
+                // RFC 2920 3.1: the server expects content although it accepted no recipient, so
+                // send only the final dot.
                 self.output.extend_from_slice(b".\r\n");
                 self.expected.push_back(Step::LoneDot);
                 return self.await_reply();
@@ -203,7 +208,7 @@ impl Session {
         self.advance_transaction(Step::Data);
     }
 
-    /// After a reply: the next command, or the end of the transaction.
+    /// Sends the next command after a reply, or finishes the transaction.
     fn advance_transaction(&mut self, step: Step) {
         if !self.expected.is_empty() {
             return;
@@ -215,14 +220,14 @@ impl Session {
         if let (Step::Rcpt(_), Some(current)) = (step, &self.current)
             && current.chunks.is_some()
         {
-            // Unlike DATA, BDAT brings its content along: it waits until somebody is known to take it.
+            // Unlike DATA, BDAT carries content, so send it only once a recipient is accepted.
             if !nobody {
                 return self.ask_content();
             }
             self.needs_reset = current.mail_accepted;
         }
         if self.commands.front() == Some(&Step::Data) && nobody {
-            // Without PIPELINING the next hop is not even asked for content.
+            // Without PIPELINING, skip DATA when no recipient was accepted.
             self.commands.clear();
             self.needs_reset = matches!(step, Step::Rcpt(_));
         }
@@ -233,7 +238,8 @@ impl Session {
     }
 }
 
-/// 3yz after the final dot is nothing that RFC 5321 knows: whether the message was taken is open.
+/// Builds the outcome for the reply to the final dot. RFC 5321 defines no 3xx here, so delivery is
+/// then ambiguous.
 fn final_outcome(reply: &Reply, stage: Stage, hop: NextHop) -> RecipientOutcome {
     let outcome = RecipientOutcome::from_reply(reply, stage, hop);
     RecipientOutcome {

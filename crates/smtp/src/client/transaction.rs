@@ -1,4 +1,4 @@
-//! One transaction: what must hold before it, its commands, its content, its results.
+//! A client mail transaction: preconditions, commands, content and results.
 
 use bytes::Bytes;
 use mail::code::report;
@@ -14,19 +14,19 @@ use crate::command::{Command, MailParameters};
 use crate::dot::Encoder;
 use crate::limits;
 
-/// A transaction on its way.
+/// The transaction in progress.
 #[derive(Debug)]
 pub(super) struct ActiveTransaction {
     transaction: Transaction,
-    /// `None`: taken by RCPT, or not decided yet.
+    /// Outcome per recipient. `None` while the recipient is accepted or undecided.
     results: Vec<Option<RecipientOutcome>>,
     accepted: Vec<usize>,
     encoder: Encoder,
-    /// Content goes by BDAT; this much of it is not sent yet.
+    /// Unsent content, if BDAT is used.
     pub(super) chunks: Option<ChunkBuffer>,
-    /// MAIL was taken: the next hop holds a transaction until it ends or is reset.
+    /// Whether MAIL was accepted. The next hop then holds a transaction until it ends or is reset.
     pub(super) mail_accepted: bool,
-    /// The final dot left: the message may be the next hop's.
+    /// Whether the final dot was sent, so that the next hop may have accepted the message.
     past_dot: bool,
 }
 
@@ -44,7 +44,7 @@ impl ActiveTransaction {
         }
     }
 
-    /// Recipients that RCPT took.
+    /// Returns the indexes of the recipients that RCPT accepted.
     pub(super) fn accepted(&self) -> &[usize] {
         &self.accepted
     }
@@ -55,12 +55,12 @@ impl ActiveTransaction {
         }
     }
 
-    /// One recipient; the first verdict stands.
+    /// Records a recipient's outcome, unless it already has one.
     pub(super) fn decide(&mut self, recipient: usize, outcome: RecipientOutcome) {
         self.results[recipient].get_or_insert(outcome);
     }
 
-    /// All that are not decided yet.
+    /// Records `outcome` for all undecided recipients.
     pub(super) fn decide_rest(&mut self, outcome: &RecipientOutcome) {
         for result in &mut self.results {
             result.get_or_insert_with(|| outcome.clone());
@@ -68,14 +68,15 @@ impl ActiveTransaction {
         self.accepted.clear();
     }
 
-    /// The session ended within the transaction. Lost after the dot without a reply, the message may be delivered.
+    /// Ends the transaction because the session failed. Without a reply after the final dot,
+    /// delivery is ambiguous.
     pub(super) fn abort(mut self, failure: &Failure) -> Outcome {
         self.decide_rest(&failure.outcome(self.past_dot && failure.reply.is_none()));
         self.into_outcome()
     }
 
     pub(super) fn into_outcome(self) -> Outcome {
-        // Whoever has no verdict here was never asked about: that is nobody's failure.
+        // A recipient without an outcome was never attempted, so defer it.
         let undecided = || {
             Failure::from_reply(Reply::try_again(), Stage::Data, NextHop::default()).outcome(false)
         };
@@ -90,7 +91,7 @@ impl ActiveTransaction {
 }
 
 impl Session {
-    /// Begins a transaction, or says at once why the next hop cannot take it.
+    /// Starts a transaction, or fails it at once if the next hop cannot accept the message.
     pub(super) fn begin(&mut self, transaction: Transaction) {
         let refused = self.check_preconditions(&transaction);
         let mut current = ActiveTransaction::new(transaction);
@@ -115,7 +116,8 @@ impl Session {
         self.send_commands();
     }
 
-    /// What the next hop said in EHLO that it cannot take. For good: another attempt finds the same.
+    /// Checks the message against the EHLO extensions. A failure is permanent, because a retry
+    /// would find the same.
     fn check_preconditions(&self, transaction: &Transaction) -> Option<Failure> {
         let fail = |enhanced: EnhancedCode, text: &str| {
             let text = text.to_owned();
@@ -129,14 +131,14 @@ impl Session {
             })
         };
         if has_utf8_address(transaction) && !self.extensions.smtputf8 {
-            // RFC 6531 3.2: never sent without it. No other form of such an address exists.
+            // RFC 6531 3.2: never send without SMTPUTF8. Such an address has no ASCII form.
             return fail(
                 report::SMTPUTF8_NOT_OFFERED,
                 "the next hop does not offer SMTPUTF8, which an address of the message needs",
             );
         }
-        // Eight bits in the content go out as they are where neither 8BITMIME nor SMTPUTF8 is offered: whoever drives this has converted
-        // what may be (RFC 6152 section 3), and hosts take the rest all the same.
+        // 8-bit content is sent even without 8BITMIME or SMTPUTF8. The driver has converted what it
+        // can (RFC 6152 section 3), and hosts accept the rest in practice.
         match self.extensions.size_max {
             Some(max) if transaction.size > max => {
                 let text = format!(
@@ -170,7 +172,7 @@ impl Session {
             }
             (Step::Data, _) => Command::Data,
             (Step::Quit, _) => Command::Quit,
-            // Not commands from the queue: only what replies answer.
+            // These steps only expect replies and are never queued as commands.
             (
                 Step::Greeting
                 | Step::Auth
@@ -197,12 +199,12 @@ impl Session {
                 true => transaction.envelope.dsn.clone(),
                 false => MessageDsn::default(),
             },
-            // A priority orders our own queue and is not passed on.
+            // Priority applies only to this relay's queue and is not forwarded.
             priority: None,
         }
     }
 
-    /// Content is next.
+    /// Asks the driver for content.
     pub(super) fn ask_content(&mut self) {
         self.state = ClientState::Content;
         self.deadline = self.now + self.config.timeouts.block;
@@ -241,7 +243,8 @@ impl Session {
         self.pending.push_back(Output::Ask(Question::Body));
     }
 
-    /// `Answer::Proceed`: from here on the message may be the next hop's.
+    /// Sends the final dot after `Answer::Proceed`. From here on the next hop may have accepted the
+    /// message.
     pub(super) fn final_dot(&mut self) {
         let Some(current) = &mut self.current else {
             return;
@@ -264,7 +267,7 @@ impl Session {
         self.await_reply();
     }
 
-    /// All replies of the transaction are in.
+    /// Reports the outcome once all replies have arrived.
     pub(super) fn finish(&mut self) {
         if let Some(current) = self.current.take() {
             self.pending.push_back(Output::Done(current.into_outcome()));

@@ -1,4 +1,4 @@
-//! What the client session is told, asks, and gives.
+//! Config, input and output types of the client session.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +9,13 @@ use sasl::client::{Credentials, MechanismSelection};
 use crate::client::meaning::{FailureScope, NextHop};
 use crate::limits;
 
-/// What is the same for all messages of a connection.
+/// Settings for one client connection.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// What we call ourselves in EHLO.
+    /// The host name sent in EHLO.
     pub host: Host,
-    /// Whose server it is: some refusals mean something else of a server that was declared.
+    /// How the next hop was chosen. Some rejections are classified differently for configured
+    /// servers.
     pub next_hop: NextHop,
     /// LMTP (RFC 2033): LHLO, and a reply per recipient after the final dot.
     pub lmtp: bool,
@@ -24,14 +25,15 @@ pub struct Config {
     pub chunking: bool,
     /// Whether STARTTLS is used.
     pub tls: Tls,
-    /// Log in with these before the first message. They leave only under TLS; the driver sees to it that the certificate is the next
-    /// hop's.
+    /// Credentials for logging in before the first message. Sent only over TLS; the driver must
+    /// verify the certificate.
     pub login: Option<Credentials>,
     /// Which mechanisms the login may use.
     pub mechanisms: MechanismSelection,
-    /// For the login, by chance and new for each connection: printable ASCII without a comma.
+    /// Random login nonce, unique per connection. Printable ASCII without a comma.
     pub nonce: String,
-    /// The session ends if the server shows this mark: it is our own relay, which would give the mail the rights of our address.
+    /// This relay's loop marker. The session ends if the server presents it, because looped mail
+    /// would gain the permissions of the relay's own address.
     pub own_mark: Option<mail::RelayMark>,
     /// How long each step may take.
     pub timeouts: Timeouts,
@@ -43,14 +45,14 @@ pub enum Tls {
     /// Never.
     #[default]
     Off,
-    /// Where it is offered. A next hop that takes it back after that is spoken to in clear.
+    /// Use TLS if offered. Continue in plaintext if the next hop then rejects STARTTLS.
     Opportunistic,
-    /// Nothing is sent without it.
+    /// Send no mail without TLS.
     Required,
 }
 
 impl Config {
-    /// SMTP with the times of RFC 5321.
+    /// Creates an SMTP config with the timeouts of RFC 5321.
     pub fn new(host: Host) -> Config {
         Config {
             host,
@@ -68,24 +70,24 @@ impl Config {
     }
 }
 
-/// How long each step may take (RFC 5321 4.5.3.2); the defaults are the minima that it asks for.
+/// Timeouts for each step (RFC 5321 4.5.3.2). The defaults are the RFC's minimums.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timeouts {
-    /// Until the greeting.
+    /// Timeout for the greeting.
     pub greeting: Duration,
-    /// Until the reply to EHLO, HELO, RSET, and to each step of a login.
+    /// Timeout for the reply to EHLO, HELO, RSET and each AUTH step.
     pub hello: Duration,
-    /// Until the reply to MAIL.
+    /// Timeout for the reply to MAIL.
     pub mail: Duration,
-    /// Until the reply to each RCPT.
+    /// Timeout for the reply to each RCPT.
     pub rcpt: Duration,
-    /// Until the reply to DATA.
+    /// Timeout for the reply to DATA.
     pub data: Duration,
-    /// For each piece of content, from the answer that brought it to the next question.
+    /// Timeout for each block of content, from the driver's answer to the next question.
     pub block: Duration,
-    /// Until the reply to the final dot.
+    /// Timeout for the reply to the final dot.
     pub final_dot: Duration,
-    /// Until the reply to QUIT.
+    /// Timeout for the reply to QUIT.
     pub quit: Duration,
 }
 
@@ -107,120 +109,125 @@ impl Default for Timeouts {
 /// A message to be sent.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Transaction {
-    /// Who sends to whom; `eight_bit` and `smtputf8` say what is in the message, which is announced where it can be. At least one recipient.
+    /// The envelope, with at least one recipient. `eight_bit` and `smtputf8` describe the content,
+    /// and are declared if the next hop supports them.
     pub envelope: Envelope,
-    /// Octets of content, before dot-stuffing: declared with SIZE where offered.
+    /// Content size in bytes before dot-stuffing. Declared with SIZE if offered.
     pub size: u64,
 }
 
-/// What the session wants next. The driver calls `drain` until it gets [`Output::Wait`] or [`Output::Close`].
+/// An action for the driver, which calls `drain` until it gets [`Output::Wait`] or
+/// [`Output::Close`].
 #[derive(Clone, PartialEq, Debug)]
 pub enum Output {
-    /// Put on the wire.
+    /// Write these bytes to the connection.
     Write(Bytes),
     /// Answer with [`super::Session::answer`], at any later time.
     Ask(Question),
-    /// What became of the transaction. [`Question::Next`] or [`Output::Close`] follows.
+    /// The transaction's outcome. [`Question::Next`] or [`Output::Close`] follows.
     Done(Outcome),
-    /// The session ended while no transaction was on its way: what was to be sent over it was not tried.
+    /// The session failed outside a transaction, so pending mail was not attempted.
     Broken(Failure),
-    /// Start the TLS handshake, then tell with [`Answer::Secured`], or with [`super::Session::connection_lost`] that it failed. What the
-    /// driver itself holds of the next hop's octets came in clear: it throws that away, as the session does.
+    /// Start the TLS handshake, then report success with [`Answer::Secured`] or failure with
+    /// [`super::Session::connection_lost`]. The driver must discard any buffered plaintext input,
+    /// as the session does.
     StartTls,
-    /// Nothing more until input, an answer, or this moment.
+    /// Wait for input, an answer, or this deadline.
     Wait(Instant),
     /// Close the connection.
     Close,
 }
 
-/// What only the driver has.
+/// A request from the client session to its driver.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Question {
-    /// The session is ready for a transaction: [`Answer::Send`] or [`Answer::Quit`]. It may stay open for as long as
-    /// the driver keeps the connection; the peer may end it meanwhile.
+    /// The session is ready for a transaction; answer [`Answer::Send`] or [`Answer::Quit`]. The
+    /// driver may leave this pending to keep the connection idle, and the peer may close it
+    /// meanwhile.
     Next,
     /// The next piece of content: [`Answer::Body`] or [`Answer::Abort`].
     Body,
-    /// All content but the end is written. After [`Answer::Proceed`] the final dot leaves, and from then on the message
-    /// may be the next hop's: write that down first. [`Answer::Abort`] closes without the dot. With BDAT the chunk that is
-    /// marked LAST stands for the dot, here and in [`Stage::FinalDot`].
+    /// Asks for permission to send the final dot. After [`Answer::Proceed`] the next hop may accept
+    /// the message, so record that first. [`Answer::Abort`] closes without the dot. With BDAT, the
+    /// LAST chunk takes the place of the dot, here and in [`Stage::FinalDot`].
     ConfirmFinalDot,
 }
 
-/// What the driver brings.
+/// The driver's response to the client session.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Answer {
-    /// To [`Question::Next`].
+    /// Answers [`Question::Next`] by starting a transaction.
     Send(Box<Transaction>),
-    /// To [`Question::Next`]: QUIT, then close.
+    /// Answers [`Question::Next`] by sending QUIT and closing.
     Quit,
-    /// To [`Question::Body`].
+    /// Answers [`Question::Body`] with content.
     Body {
         /// Content with CRLF line ends, not dot-stuffed; pieces may end anywhere.
         bytes: Bytes,
-        /// Nothing follows.
+        /// Whether this is the end of the content.
         last: bool,
     },
-    /// To [`Question::ConfirmFinalDot`].
+    /// Answers [`Question::ConfirmFinalDot`] by sending the final dot.
     Proceed,
-    /// To [`Question::Body`] and [`Question::ConfirmFinalDot`]: close the connection without the final dot, so that nothing is
-    /// delivered (RFC 5321 4.1.1.10 bids the server to drop what is incomplete).
+    /// Answers [`Question::Body`] or [`Question::ConfirmFinalDot`] by closing without the final
+    /// dot. The server then discards the incomplete message (RFC 5321 4.1.1.10).
     Abort,
-    /// To [`Output::StartTls`]: the handshake is done.
+    /// Answers [`Output::StartTls`]: the handshake succeeded.
     Secured,
 }
 
-/// What became of a transaction.
+/// The result of a transaction.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Outcome {
-    /// One a recipient, in the order of the envelope.
+    /// One outcome per recipient, in envelope order.
     pub recipients: Vec<RecipientOutcome>,
 }
 
-/// What became of one recipient in one transaction.
+/// The result of a transaction for one recipient.
 #[derive(Clone, PartialEq, Debug)]
 pub struct RecipientOutcome {
-    /// What it means.
+    /// Whether the recipient was delivered, deferred or failed.
     pub verdict: Verdict,
-    /// What a refusal is about; without a reply, the session, or the message that we did not offer.
+    /// What a rejection applies to. Without a reply, this is the session, or the message if it was
+    /// not attempted.
     pub scope: FailureScope,
-    /// What the next hop said; `None`: it said nothing, or we did not ask.
+    /// The next hop's reply, or `None` if there was none or the command was not sent.
     pub reply: Option<Reply>,
-    /// The next hop's code, or ours where it gave none.
+    /// The next hop's enhanced code, or a locally chosen one.
     pub enhanced: EnhancedCode,
-    /// For people: the next hop's text, or what happened.
+    /// The reply text, or a human-readable description of the failure.
     pub text: String,
-    /// Where it was decided.
+    /// The stage at which the outcome was decided.
     pub stage: Stage,
     /// The connection was lost after the final dot: the next hop may have taken the message.
     pub ambiguous: bool,
 }
 
-/// What a result means.
+/// The delivery result for a recipient.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// The next hop took it.
+    /// The next hop accepted the message.
     Delivered,
-    /// To be tried again.
+    /// Delivery failed temporarily and will be retried.
     Deferred,
-    /// For good.
+    /// Delivery failed permanently.
     Failed,
 }
 
-/// Steps of the conversation.
+/// The stages of an SMTP client session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Stage {
-    /// Before the greeting, or by it.
+    /// Up to and including the greeting.
     Greeting,
     /// EHLO, HELO, LHLO.
     Hello,
-    /// STARTTLS and the handshake, or that it must be and cannot.
+    /// STARTTLS and the handshake, including when required TLS is unavailable.
     StartTls,
-    /// AUTH, or that a login must be and cannot.
+    /// AUTH, including when a configured login is not possible.
     Auth,
-    /// The connection stood idle.
+    /// Between transactions.
     Idle,
-    /// MAIL, or what must hold before it (SIZE, 8BITMIME, SMTPUTF8).
+    /// MAIL and its preconditions (SIZE, 8BITMIME, SMTPUTF8).
     Mail,
     /// RCPT.
     Rcpt,
@@ -237,16 +244,16 @@ pub enum Stage {
 /// Why a session ended.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Failure {
-    /// Where.
+    /// The stage at which the session failed.
     pub stage: Stage,
-    /// [`Verdict::Failed`] after 5yz about the message, else [`Verdict::Deferred`].
+    /// [`Verdict::Failed`] after a 5xx reply about the message, otherwise [`Verdict::Deferred`].
     pub verdict: Verdict,
-    /// What it is about.
+    /// What the failure applies to.
     pub scope: FailureScope,
-    /// What the next hop said.
+    /// The next hop's reply, if any.
     pub reply: Option<Reply>,
-    /// Its code, or ours where it gave none.
+    /// The next hop's enhanced code, or a locally chosen one.
     pub enhanced: EnhancedCode,
-    /// For people: its text, or what happened.
+    /// The reply text, or a human-readable description of the failure.
     pub text: String,
 }

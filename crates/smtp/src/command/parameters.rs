@@ -10,7 +10,7 @@ use crate::extension::MT_PRIORITY;
 /// Parameters of MAIL.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MailParameters {
-    /// SIZE (RFC 1870), octets.
+    /// SIZE (RFC 1870), in bytes.
     pub size: Option<u64>,
     /// BODY=8BITMIME (RFC 6152); `BODY=7BIT` is the default.
     pub eight_bit: bool,
@@ -22,7 +22,7 @@ pub struct MailParameters {
     pub priority: Option<i8>,
 }
 
-/// Each with a space before it.
+/// Writes each parameter with a leading space.
 impl fmt::Display for MailParameters {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(size) = self.size {
@@ -90,7 +90,8 @@ impl MailParameters {
                 parameters.dsn.envid = envid.ok_or(CommandError::BadArguments)?.to_owned();
                 4
             } else if keyword.eq_ignore_ascii_case("AUTH") {
-                // RFC 4954 section 5: who submitted the message elsewhere. Nothing here depends on what others say of that.
+                // RFC 4954 section 5: the original submitter's identity. It is accepted and
+                // ignored.
                 value.ok_or(CommandError::BadArguments)?;
                 5
             } else if keyword.eq_ignore_ascii_case(MT_PRIORITY) {
@@ -118,7 +119,7 @@ fn parse_priority(value: &str) -> Option<i8> {
     }
 }
 
-/// Those of RCPT (RFC 3461 section 4).
+/// Parses the parameters of RCPT (RFC 3461 section 4).
 pub(super) fn parse_rcpt_parameters(text: &str) -> Result<RecipientDsn, CommandError> {
     let mut dsn = RecipientDsn::default();
     let mut has_original = false;

@@ -18,14 +18,14 @@ use sasl::{Mechanism, Secret, line};
 use crate::limits;
 use crate::server::{Answer, PendingCommand, Question, ServerState, Session, StartTls};
 
-/// One login on its way.
+/// An AUTH exchange in progress.
 pub(super) struct Login {
     exchange: Exchange,
-    /// What the client hears once it has answered the challenge that explains why its token is refused.
+    /// The rejection to send after the client acknowledges the OAuth error challenge.
     refusal: Option<Reply>,
 }
 
-/// Some people type their password where the name belongs.
+/// Omits the user name, because users sometimes enter their password there.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Login({})", self.exchange.mechanism())
@@ -33,12 +33,12 @@ impl fmt::Debug for Login {
 }
 
 impl Session {
-    /// Whether the client has logged in, over the connection as it is secured at present.
+    /// Returns whether the client has logged in. STARTTLS resets this.
     pub fn is_authenticated(&self) -> bool {
         self.authenticated
     }
 
-    /// How the client is logging in, while [`Question::Login`] is open.
+    /// Returns the mechanism in use while [`Question::Login`] is pending.
     pub fn login_with(&self) -> Option<Mechanism> {
         match &self.state {
             ServerState::AwaitingDecision(PendingCommand::Login(login)) => {
@@ -48,8 +48,9 @@ impl Session {
         }
     }
 
-    /// What the reply to EHLO offers: only what can be used. After a login too, for programs look for it before they ask, and take 503
-    /// for a yes.
+    /// Returns the mechanisms that are usable on this connection, for the EHLO reply. They stay
+    /// advertised after login, because some clients check for them and treat a 503 to AUTH as
+    /// success.
     pub(super) fn mechanisms(&self) -> &[Mechanism] {
         let in_clear =
             self.config.auth.allow_plaintext && self.config.starttls != StartTls::Required;
@@ -59,7 +60,7 @@ impl Session {
         }
     }
 
-    /// Octets of the next line with its CRLF.
+    /// Returns the length limit of the next line in bytes, including CRLF.
     pub(super) fn line_bytes_max(&self) -> usize {
         let verb = self.input.get(..5).unwrap_or_default();
         let is_login =
@@ -70,7 +71,7 @@ impl Session {
         }
     }
 
-    /// What MAIL hears before the login that must be; `None`: it may go on.
+    /// Returns the reply that rejects MAIL if a login is required first.
     pub(super) fn login_required_reply(&self) -> Option<Reply> {
         if !self.config.auth.required || self.authenticated {
             return None;
@@ -106,13 +107,13 @@ impl Session {
                 let opening = login.exchange.opening();
                 self.challenge(login, &opening);
             }
-            // An empty response could not be told from none.
+            // `=` encodes an empty initial response.
             Some("=") => self.handle_sasl_response(login, ""),
             Some(response) => self.handle_sasl_response(login, response),
         }
     }
 
-    /// A line that is no command, but the response to a challenge.
+    /// Handles a line that responds to a SASL challenge.
     pub(super) fn response(&mut self, login: Box<Login>, response: &[u8]) {
         let (refused, mechanism) = (self.refused.len(), login.exchange.mechanism());
         match std::str::from_utf8(response).map(str::trim_ascii_end) {
@@ -131,7 +132,7 @@ impl Session {
         }
     }
 
-    /// The answer to [`Question::Login`]; the state is Command again.
+    /// Handles the answer to [`Question::Login`]. The state has been reset to `Command`.
     pub(super) fn login_answered(&mut self, mut login: Box<Login>, answer: Answer) {
         let step = match answer {
             Answer::Accept => login.exchange.accepted(),
@@ -140,7 +141,7 @@ impl Session {
                 login.refusal = Some(reply);
                 login.exchange.refused()
             }
-            // Nothing is wrong with the token of a client that is to come again.
+            // A temporary failure says nothing about the token, so skip the error challenge.
             Answer::Refuse(reply) => return self.send_rejection(reply),
             _ => return self.refuse(Reply::auth_unavailable()),
         };
@@ -155,7 +156,7 @@ impl Session {
             }
             Step::Accepted => {
                 self.authenticated = true;
-                // Whoever logs in submits mail.
+                // An authenticated client is a submitter.
                 self.enable_line_normalization();
                 self.queue_reply(&Reply::auth_ok());
             }
@@ -166,7 +167,7 @@ impl Session {
         }
     }
 
-    /// 334 is no [`Reply`]: a line of one would be cut where it is too long for people.
+    /// Writes a 334 challenge directly, because [`Reply`] would truncate a long line.
     fn challenge(&mut self, login: Box<Login>, bytes: &[u8]) {
         let text = line::encode(bytes);
         for part in ["334 ", text.expose(), "\r\n"] {

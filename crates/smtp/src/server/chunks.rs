@@ -1,9 +1,10 @@
-//! BDAT (RFC 3030 section 2): content in chunks whose octets are counted.
+//! BDAT (RFC 3030 section 2): content in length-prefixed chunks.
 //!
-//! **Invariant:** the octets that a BDAT announces are never read as commands. A refused chunk is read and dropped before its reply, and
-//! where its size cannot be read the session ends.
+//! **Invariant:** the bytes that a BDAT announces are never parsed as commands. A rejected chunk is
+//! read and discarded before its reply, and an unparsable size ends the session.
 //!
-//! **Invariant:** a refusal ends the transaction, so no message is committed with a chunk missing.
+//! **Invariant:** a rejection ends the transaction, so no message is committed with a missing
+//! chunk.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,39 +18,40 @@ use crate::line_ends::LineEndingNormalizer;
 use crate::server::content::Content;
 use crate::server::{Answer, PendingCommand, Question, ServerState, Session, StartTls};
 
-/// What one BDAT announces.
+/// The arguments of a BDAT command.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Chunk {
-    /// Octets as they are sent.
+    /// Size in bytes, as sent.
     size: u64,
     last: bool,
 }
 
-/// What is known of a message that comes in chunks, beside its content.
+/// BDAT state of the message being received.
 #[derive(Debug)]
 pub(super) struct BdatState {
     current: Chunk,
-    /// Octets of the present chunk that are still to come.
+    /// Bytes of the current chunk not yet received.
     left: u64,
     /// Line ends are repaired for every client, because none of them can end a counted chunk.
     repairs: LineEndingNormalizer,
-    /// The message was refused before the present chunk, which is dropped unread.
+    /// Set if the message was rejected before the current chunk, which is then discarded.
     dropped: Option<RejectionSource>,
 }
 
-/// Whose refusal a dropped chunk gets.
+/// The origin of the rejection for a discarded chunk.
 #[derive(Clone, Copy, Debug)]
 enum RejectionSource {
-    /// By the session's own rules.
+    /// The session itself rejected the chunk.
     Session,
-    /// The driver knows of it.
+    /// The driver already knows of the rejection.
     Known,
-    /// That of an earlier chunk. This one was on its way already, so it is no further error, and it gets the same reply: a client that
-    /// heeds only the last one must not take a refusal for now as one for good.
+    /// An earlier chunk was rejected. This one was already in flight, so it is not another error.
+    /// It gets the same reply, so that a client that reads only the last reply does not mistake a
+    /// 4xx for a 5xx.
     Repeated,
 }
 
-/// Whether this begins with the verb, whatever follows it.
+/// Returns whether `line` starts with the BDAT verb, regardless of its arguments.
 pub(super) fn is_bdat(line: &[u8]) -> bool {
     line.split_at_checked(4).is_some_and(|(verb, rest)| {
         verb.eq_ignore_ascii_case(b"BDAT") && rest.first().is_none_or(u8::is_ascii_whitespace)
@@ -73,13 +75,14 @@ impl Chunk {
 }
 
 impl Session {
-    /// Whether a message that is not refused waits for its next chunk.
+    /// Returns whether a message that has not been rejected awaits its next chunk.
     pub(super) fn awaits_chunk(&self) -> bool {
         let content = self.between_chunks.as_ref();
         content.is_some_and(|content| content.refused.is_none())
     }
 
-    /// When a message between two chunks will be too slow: other commands do not keep it alive.
+    /// Returns the minimum-rate deadline of a message between chunks. Other commands do not extend
+    /// it.
     pub(super) fn next_chunk_due(&self) -> Option<Instant> {
         let content = self.between_chunks.as_ref()?;
         Some(content.rate_deadline(&self.config))
@@ -103,7 +106,7 @@ impl Session {
                 (Reply::not_implemented(), RejectionSource::Session)
             }
             None => (Reply::bad_sequence(), RejectionSource::Session),
-            // Each recipient had its refusal already.
+            // Every recipient was already rejected individually.
             Some(envelope) if envelope.recipients.is_empty() => {
                 (Reply::no_recipients(), RejectionSource::Known)
             }
@@ -115,7 +118,7 @@ impl Session {
         self.begin_chunks(chunk, Some((reply, source)));
     }
 
-    /// The answer to [`Question::Data`]; the state is Command again.
+    /// Handles the answer to [`Question::Data`]. The state has been reset to `Command`.
     pub(super) fn first_chunk_answered(&mut self, chunk: Chunk, answer: Answer) {
         let refused = match answer {
             Answer::Accept => None,
@@ -152,7 +155,7 @@ impl Session {
         self.step_chunk();
     }
 
-    /// Takes what there is of the present chunk.
+    /// Consumes the available bytes of the current chunk.
     pub(super) fn step_chunk(&mut self) {
         let ServerState::Content(content) = &mut self.state else {
             return;
@@ -194,7 +197,8 @@ impl Session {
         }
     }
 
-    /// Content may end within a line. It is stored with a CRLF there, as a next hop that takes DATA needs it (RFC 5321 4.1.1.4).
+    /// Appends CRLF if the content ends mid-line, because delivery with DATA requires it (RFC 5321
+    /// 4.1.1.4).
     fn end_last_line(&mut self) {
         let ServerState::Content(content) = &self.state else {
             return;
@@ -205,7 +209,7 @@ impl Session {
         }
     }
 
-    /// The chunk is read, and commits nothing.
+    /// Replies to a fully read chunk that does not lead to a commit.
     fn answer_chunk(&mut self) {
         let ServerState::Content(mut content) =
             std::mem::replace(&mut self.state, ServerState::Command)

@@ -1,4 +1,5 @@
-//! Content: from the 354 to the answer after the final dot (RFC 5321 section 4.1.1.4). Chunks pass the same checks.
+//! Receives message content, from the 354 to the reply after the final dot (RFC 5321 section
+//! 4.1.1.4). BDAT chunks pass the same checks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,23 +13,23 @@ use crate::limits;
 use crate::server::chunks::BdatState;
 use crate::server::{Answer, Commit, Config, Output, Question, ServerState, Session};
 
-/// What is known while content comes in.
+/// State of the message content being received.
 #[derive(Debug)]
 pub(super) struct Content {
     pub(super) decoder: Decoder,
-    /// It comes by BDAT.
+    /// Set if the content arrives with BDAT.
     pub(super) chunks: Option<BdatState>,
     scanner: HeaderScanner,
     /// The header block is above its limit.
     header_too_large: bool,
-    /// Octets above 127 came.
+    /// Whether any byte above 127 was received.
     eight_bit: bool,
-    /// Octets without dot-stuffing, those that were thrown away too.
+    /// Size in bytes without dot-stuffing, including discarded bytes.
     size: u64,
     /// Bytes of BDAT chunks before repair. `size` does not grow during a run of carriage returns.
     pub(super) chunk_bytes: u64,
-    /// Why the message will be refused at its end; the rest is thrown away, but still measured: of two reasons that one is
-    /// given which the whole message has, and not the one that its packets showed first.
+    /// The rejection to send at the end of the message. Further content is discarded but still
+    /// measured, so that the reason depends on the whole message and not on packet boundaries.
     pub(super) refused: Option<Reply>,
     discarded: u64,
     begun: Instant,
@@ -52,18 +53,19 @@ impl Content {
         }
     }
 
-    /// Input came.
+    /// Records that input arrived.
     pub(super) fn heard(&mut self, now: Instant) {
         self.last_input = now;
     }
 
-    /// So many octets were thrown away unread.
+    /// Records bytes that were discarded unparsed.
     pub(super) fn discard(&mut self, count: usize) {
         self.size += count as u64;
         self.discarded += count as u64;
     }
 
-    /// The reply that ends the session, if more was thrown away than a refusal is worth.
+    /// Returns the reply that closes the session if too much of a rejected message has been
+    /// discarded.
     pub(super) fn discard_limit_reply(&self, config: &Config) -> Option<Reply> {
         let excess = self.chunk_bytes.saturating_sub(config.message_bytes_max);
         let refused = self.refused.as_ref();
@@ -76,7 +78,7 @@ impl Content {
         (self.last_input + config.timeout).min(self.rate_deadline(config))
     }
 
-    /// The reply that ends the session, if it is time for one.
+    /// Returns the reply that closes the session if the idle timeout or rate deadline has passed.
     pub(super) fn timeout_reply(&self, now: Instant, config: &Config) -> Option<Reply> {
         if now >= self.last_input + config.timeout {
             Some(Reply::timeout())
@@ -87,18 +89,19 @@ impl Content {
         }
     }
 
-    /// When so little content will be too slow.
+    /// Returns the time at which the content so far falls below the minimum rate.
     pub(super) fn rate_deadline(&self, config: &Config) -> Instant {
         let earned = self.size / config.content_rate_min.max(1);
         self.begun + limits::CONTENT_GRACE + Duration::from_secs(earned)
     }
 
-    /// Looks at all that was decoded; a reason to refuse the message. What was one stays one, for each measure only grows.
+    /// Returns a rejection if the content so far exceeds a limit. All measures only grow, so a
+    /// rejected message stays rejected.
     fn check(&self, config: &Config, submitted: bool) -> Option<Reply> {
         if self.header_too_large {
             Some(Reply::header_too_large())
         } else if self.size.max(self.chunk_bytes) > config.message_bytes_max {
-            // RFC 1870 6.3: also while reading, whatever was declared.
+            // RFC 1870 6.3: enforce the limit while reading, regardless of the declared size.
             Some(Reply::too_large())
         } else if self.scanner.received() > config.received_max {
             Some(Reply::too_many_hops())
@@ -111,7 +114,7 @@ impl Content {
 }
 
 impl Session {
-    /// Takes what there is of content.
+    /// Consumes the available content.
     pub(super) fn step_content(&mut self) -> bool {
         if matches!(&self.state, ServerState::Content(content) if content.chunks.is_some()) {
             self.step_chunk();
@@ -133,7 +136,8 @@ impl Session {
         true
     }
 
-    /// Checks content and gives it on. Whether the final dot was in it; `None`: the session has ended.
+    /// Checks content and passes it to the driver. Returns whether the final dot was reached, or
+    /// `None` if the session has ended.
     pub(super) fn decode(&mut self, input: &mut Bytes) -> Option<bool> {
         let ServerState::Content(content) = &mut self.state else {
             return None;
@@ -213,7 +217,8 @@ impl Session {
         })));
     }
 
-    /// The answer to a commit; the state is Command again. The transaction is over in any case, and the driver knows.
+    /// Handles the driver's answer to a commit, which always ends the transaction. The state has
+    /// been reset to `Command`.
     pub(super) fn commit_answered(&mut self, answer: Answer) {
         self.envelope = None;
         match answer {
@@ -223,7 +228,7 @@ impl Session {
                 self.queue_reply(&reply);
             }
             Answer::Refuse(reply) => self.send_rejection(reply),
-            // A 250 is said only for a commit.
+            // Only a confirmed commit gets a 250.
             _ => self.refuse(Reply::try_again()),
         }
     }

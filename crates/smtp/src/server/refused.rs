@@ -1,30 +1,31 @@
-//! What the session refuses by its own rules, told to the driver for its log. What the driver refuses it knows itself.
+//! Records the session's own rejections for the driver's log. Rejections decided by the driver are
+//! not included.
 
 use mail::Reply;
 use sasl::Mechanism;
 
 use crate::server::Session;
 
-/// Octets of a refused command that are told.
+/// Maximum bytes of a rejected command that are logged.
 const COMMAND_BYTES_SHOWN: usize = 200;
 
-/// One refusal.
+/// A rejection that the session decided itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rejection {
-    /// What the client was told.
+    /// The reply sent to the client.
     pub reply: Reply,
-    /// The command, where it carries no secret; of a login `AUTH` and its mechanism. Empty: it is another one, or it was not about a
-    /// command.
+    /// The rejected command if it is safe to log; for a login, `AUTH` and the mechanism. Otherwise
+    /// empty.
     pub command: String,
 }
 
 impl Session {
-    /// What was refused since this was last asked. To be asked after each `drain`.
+    /// Takes the rejections recorded since the last call. Call this after each `drain`.
     pub fn refused(&mut self) -> Vec<Rejection> {
         std::mem::take(&mut self.refused)
     }
 
-    /// The session refuses by its own rules.
+    /// Records a rejection decided by the session.
     pub(super) fn record_rejection(&mut self, reply: &Reply) {
         self.refused.push(Rejection {
             reply: reply.clone(),
@@ -32,7 +33,7 @@ impl Session {
         });
     }
 
-    /// The refusals from `first` on were of this command.
+    /// Attaches `command` to the rejections from index `first` on.
     pub(super) fn attach_rejected_command(&mut self, first: usize, command: impl Fn() -> String) {
         for refused in self.refused.iter_mut().skip(first) {
             refused.command = command();
@@ -40,18 +41,19 @@ impl Session {
     }
 }
 
-/// Mechanisms that we do not know and old clients ask for.
+/// Unsupported mechanisms that old clients request.
 const UNSUPPORTED_MECHANISMS: [&str; 5] =
     ["CRAM-MD5", "DIGEST-MD5", "NTLM", "GSSAPI", "SCRAM-SHA-1"];
 
-/// A command that names a host or an address. Any other line may be a part of a login that a client tries without being asked.
+/// Returns the loggable text of a command. Only MAIL, RCPT, EHLO and HELO are logged in full,
+/// because other lines may contain unsolicited credentials.
 pub(super) fn loggable_command(line: &[u8]) -> String {
     let verbs: [&[u8]; 4] = [b"MAIL", b"RCPT", b"EHLO", b"HELO"];
     let (verb, rest) = line.split_at(line.len().min(4));
     if verb.eq_ignore_ascii_case(b"AUTH") {
         return format!("AUTH {}", mechanism(rest)).trim_end().to_owned();
     }
-    // A password in base64 may begin like a verb; it has no such sign in it.
+    // A base64 password may start like a verb, but never contains these separators.
     let is_verb = matches!(rest.first(), None | Some(b' ' | b'\t' | b':' | b'<'));
     if !is_verb || !verbs.iter().any(|known| known.eq_ignore_ascii_case(verb)) {
         return String::new();
@@ -64,7 +66,7 @@ pub(super) fn loggable_command(line: &[u8]) -> String {
         .collect()
 }
 
-/// What stands in the place of a mechanism may be a password.
+/// Returns the mechanism name only if it is a known one, because the argument could be a password.
 fn mechanism(rest: &[u8]) -> &'static str {
     let mut words = rest.split(|byte| *byte == b' ');
     let word = words.find(|word| !word.is_empty()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What the server session is told, asks, and gives.
+//! Config, input and output types of the server session.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,67 +11,68 @@ use sasl::{Mechanism, Verifier};
 
 use crate::limits;
 
-/// What is the same for all sessions of a listener.
+/// Settings shared by all sessions of a listener.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Our name: in the greeting, in the reply to EHLO, and for `RCPT TO:<Postmaster>`.
+    /// The server's host name, used in the greeting, the EHLO reply and `RCPT TO:<Postmaster>`.
     pub host: Host,
-    /// Octets of a message; offered with SIZE.
+    /// Maximum message size in bytes, advertised with SIZE.
     pub message_bytes_max: u64,
-    /// Recipients of a transaction.
+    /// Maximum recipients per transaction.
     pub recipients_max: usize,
-    /// Octets of a text line.
+    /// Maximum length of a content line in bytes.
     pub text_line_bytes_max: usize,
-    /// Octets of a message's header block.
+    /// Maximum size of a header block in bytes.
     pub header_bytes_max: usize,
-    /// `Received` fields of a message.
+    /// Maximum `Received` fields per message.
     pub received_max: u32,
-    /// Errors of a session.
+    /// Maximum client errors per session.
     pub errors_max: u32,
-    /// Transactions of a session.
+    /// Maximum transactions per session.
     pub transactions_max: u64,
     /// How long we wait for a command or the next piece of content.
     pub timeout: Duration,
-    /// Octets a second that content must have over its whole time, beyond [`limits::CONTENT_GRACE`].
+    /// Minimum average content rate in bytes per second, after [`limits::CONTENT_GRACE`].
     pub content_rate_min: u64,
-    /// Whether input before the greeting ends the session. A driver that wants to catch early talkers delays its
-    /// answer to [`Question::Connect`] and feeds what comes meanwhile.
+    /// Whether input before the greeting ends the session. A driver that wants to catch early
+    /// talkers delays its answer to [`Question::Connect`] and feeds what comes meanwhile.
     pub refuse_early_talkers: bool,
     /// Whether STARTTLS is offered; over TLS it never is.
     pub starttls: StartTls,
     /// How clients may log in.
     pub auth: AuthOffer,
-    /// Keywords of other extensions that are not offered.
+    /// Keywords of extensions that are disabled.
     pub disabled_extensions: Vec<&'static str>,
-    /// Shown in the replies to EHLO and HELO, so that our own delivery nodes do not send to us.
+    /// Loop marker for EHLO and HELO replies, so that this relay's delivery nodes do not send mail
+    /// back to it.
     pub mark: Option<mail::RelayMark>,
 }
 
-/// What a listener does about STARTTLS (RFC 3207).
+/// A listener's STARTTLS mode (RFC 3207).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum StartTls {
-    /// It is not offered: there is no certificate, or TLS began with the connection.
+    /// Not offered, because there is no certificate or the listener uses implicit TLS.
     #[default]
     Off,
-    /// It is offered, and mail is taken without it too.
+    /// Offered, but mail is also accepted without it.
     Offered,
-    /// Nothing is taken before it. Never on a public port 25 (RFC 3207 section 4).
+    /// Required before mail is accepted. Must not be used on a public port 25 (RFC 3207 section 4).
     Required,
 }
 
-/// What a listener does about AUTH (RFC 4954). By default nothing is offered.
+/// A listener's AUTH settings (RFC 4954). By default AUTH is not offered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuthOffer {
-    /// How clients may log in, in the order of the reply to EHLO; empty: they cannot.
+    /// Mechanisms in the order advertised. Empty disables AUTH.
     pub mechanisms: Vec<Mechanism>,
-    /// Also without TLS, so that whoever listens on the way learns the password.
+    /// Allow AUTH without TLS, which exposes passwords to eavesdroppers.
     pub allow_plaintext: bool,
-    /// Mail is taken only after a login.
+    /// Require a login before accepting mail.
     pub required: bool,
 }
 
 impl Config {
-    /// All limits at their defaults.
+    /// Creates a config with the default limits.
     pub fn new(host: Host) -> Config {
         Config {
             host,
@@ -93,53 +94,55 @@ impl Config {
     }
 }
 
-/// What the session wants next. The driver calls `drain` until it gets [`Output::Wait`] or [`Output::Close`].
+/// An action for the driver, which calls `drain` until it gets [`Output::Wait`] or
+/// [`Output::Close`].
 #[derive(Clone, PartialEq, Debug)]
 pub enum Output {
-    /// Put on the wire.
+    /// Write these bytes to the connection.
     Write(Bytes),
     /// Answer with [`super::Session::answer`].
     Ask(Question),
     /// Content of the message, in order, without dot-stuffing; the final line keeps its CRLF.
     Body(Bytes),
-    /// The transaction ended without a commit: forget its content and what was decided for it.
+    /// The transaction ended without a commit. Discard its content and state.
     Forget,
-    /// Start the TLS handshake, then tell with [`Answer::Secured`]. What the driver itself holds of the client's octets
-    /// came in clear: it throws that away, as the session does, and with it who had logged in. A handshake that fails ends the
-    /// connection.
+    /// Start the TLS handshake, then report success with [`Answer::Secured`]. Like the session, the
+    /// driver must discard buffered plaintext input and any earlier login. A failed handshake ends
+    /// the connection.
     StartTls,
-    /// Nothing more until input, an answer, or this moment.
+    /// Wait for input, an answer, or this deadline.
     Wait(Instant),
-    /// Close the connection. What was to be said has been written.
+    /// Close the connection. All replies have been written.
     Close,
 }
 
-/// What only the outside can decide.
+/// A decision that the server session needs from its driver.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Question {
-    /// May this client talk to us? A refusal with 421 closes, any other lets it only quit (RFC 5321 3.1).
+    /// Whether to accept the connection. A 421 rejection closes it; any other allows only QUIT
+    /// (RFC 5321 3.1).
     Connect,
-    /// May this client log in? [`Login::Verifiers`] wants [`Answer::Verifiers`], each other one [`Answer::Accept`]; a refusal is
-    /// [`Reply::auth_failed`] or another one of the table. After the last yes the client counts as one that may relay
-    /// ([`super::Session::is_trusted`]).
+    /// Whether to accept a login. Answer [`Login::Verifiers`] with [`Answer::Verifiers`] and the
+    /// others with [`Answer::Accept`], or reject with a reply such as [`Reply::auth_failed`]. After
+    /// a successful login the client may relay ([`super::Session::is_trusted`]).
     Login(Login),
-    /// May this sender?
+    /// Whether to accept this sender.
     Mail(MailCommand),
-    /// May this recipient, of whom the sender wants to be told this?
+    /// Whether to accept this recipient, with its DSN parameters.
     Rcpt(Mailbox, RecipientDsn),
-    /// Content is next, after DATA or with the first BDAT: may it come? The envelope is complete.
+    /// Whether to accept content for this complete envelope. Asked on DATA or the first BDAT.
     Data(Arc<Envelope>),
-    /// All content was given: commit it, then answer with [`Answer::Committed`], [`Answer::Refuse`] or
-    /// [`Answer::CloseSilently`].
+    /// The content is complete. Commit it, then answer with [`Answer::Committed`],
+    /// [`Answer::Refuse`] or [`Answer::CloseSilently`].
     Commit(Commit),
 }
 
 /// MAIL, with its parameters.
 #[derive(Clone, PartialEq, Debug)]
 pub struct MailCommand {
-    /// Where reports go.
+    /// The address to which bounces are sent.
     pub return_path: ReversePath,
-    /// SIZE as declared, octets (RFC 1870); at most the limit.
+    /// The declared SIZE in bytes (RFC 1870). Never above the limit.
     pub size: Option<u64>,
     /// BODY=8BITMIME (RFC 6152).
     pub eight_bit: bool,
@@ -147,44 +150,47 @@ pub struct MailCommand {
     pub smtputf8: bool,
     /// RET and ENVID (RFC 3461).
     pub dsn: MessageDsn,
-    /// MT-PRIORITY as asked for (RFC 6710), -9 to 9. Any client may ask; the driver decides what it gets.
+    /// MT-PRIORITY as asked for (RFC 6710), -9 to 9. Any client may ask; the driver decides what it
+    /// gets.
     pub priority: Option<i8>,
 }
 
 /// A message whose content is complete.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Commit {
-    /// Who sends to whom.
+    /// The sender and recipients.
     pub envelope: Arc<Envelope>,
-    /// Octets of content given with [`Output::Body`].
+    /// Total bytes passed with [`Output::Body`].
     pub size: u64,
-    /// Octets above 127 stand in it, whatever was declared.
+    /// Whether the content has bytes above 127, regardless of what was declared.
     pub eight_bit: bool,
-    /// What its header block says.
+    /// Summary of the header block.
     pub header: HeaderSummary,
 }
 
-/// What the outside decided, or wants.
+/// The driver's response or instruction to the server session.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Answer {
-    /// Yes, to any question but [`Question::Commit`] and [`Login::Verifiers`].
+    /// Accepts any question except [`Question::Commit`] and [`Login::Verifiers`].
     Accept,
-    /// To [`Login::Verifiers`]: what is kept of the account's passwords, or a [`Verifier::decoy`] if there is no such account.
+    /// Answers [`Login::Verifiers`] with the account's password verifiers, or a [`Verifier::decoy`]
+    /// if the account does not exist.
     Verifiers {
-        /// At least one.
+        /// The stored verifiers. Must not be empty.
         verifiers: Vec<Verifier>,
-        /// By chance, new for each answer: printable ASCII without a comma.
+        /// A fresh random nonce: printable ASCII without a comma.
         nonce: String,
     },
-    /// No, with this reply; 421 closes the session after it.
+    /// Rejects with this reply. A 421 also closes the session.
     Refuse(Reply),
-    /// The message is committed: this reply says so. Only to [`Question::Commit`].
+    /// Answers [`Question::Commit`]: the message is committed, so send this reply.
     Committed(Reply),
-    /// To say anything would be a lie: close without a reply.
+    /// Closes without a reply, because the outcome is unknown and any reply could be wrong.
     CloseSilently,
-    /// The TLS handshake is done; what was read before it is forgotten (RFC 3207 4.2).
+    /// The TLS handshake succeeded. State from before it is discarded (RFC 3207 4.2).
     Secured,
-    /// We are leaving: 421 4.3.2 at the next command boundary, never within content or before the reply to it. May be
-    /// given at any time, also while a question is open, which still wants its own answer.
+    /// The server is shutting down. Sends 421 4.3.2 at the next command boundary, never during
+    /// content or before its reply. Valid at any time; a pending question still needs its own
+    /// answer.
     ShuttingDown,
 }

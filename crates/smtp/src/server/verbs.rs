@@ -16,7 +16,8 @@ use crate::server::{
     Answer, Hello, MailCommand, Output, PendingCommand, Question, ServerState, Session, StartTls,
 };
 
-/// What a server that requires TLS answers in clear (RFC 3207 section 4); what does not parse is told so.
+/// Returns whether a command is allowed before STARTTLS when TLS is required (RFC 3207 section 4).
+/// Parse errors get their usual reply.
 fn allowed_before_tls(command: &Result<Command, CommandError>) -> bool {
     matches!(
         command,
@@ -35,7 +36,7 @@ impl Session {
         if chunks::is_bdat(line) {
             return self.bdat(line);
         }
-        // No more chunks of a refused message are on their way.
+        // Any other command means that no more chunks of a rejected message are in flight.
         if !self.awaits_chunk() {
             self.between_chunks = None;
         }
@@ -82,7 +83,7 @@ impl Session {
             Ok(Command::StartTls) => self.start_tls(),
             Ok(Command::Auth(mechanism, initial)) => self.auth(&mechanism, initial.as_ref()),
             Ok(Command::Expn | Command::Lhlo(_)) => self.refuse(Reply::not_implemented()),
-            // Somebody's browser was made to talk to us: what follows is not meant for us.
+            // An HTTP request suggests a cross-protocol attack, so read no further.
             Err(error @ CommandError::OtherProtocol) => self.refuse_and_close(error.reply()),
             Err(error) => self.refuse(error.reply()),
         }
@@ -127,13 +128,15 @@ impl Session {
         self.abort_transaction();
         self.queue_reply(&Reply::ready_for_tls());
         self.flush();
-        // RFC 3207 section 4: it is the last command of a group. What follows in clear is not the client's, or not SMTP.
+        // RFC 3207 section 4: STARTTLS must end a pipelined group. Any plaintext after it is
+        // injected or not SMTP.
         self.input.clear();
         self.state = ServerState::Securing;
         self.pending.push_back(Output::StartTls);
     }
 
-    /// The answer to `Output::StartTls`; the state is Command again. Without a handshake there is nothing to say.
+    /// Handles the answer to `Output::StartTls`, closing silently if the handshake failed. The
+    /// state has been reset to `Command`.
     pub(super) fn secured(&mut self, answer: Answer) {
         if answer != Answer::Secured {
             return self.close();
@@ -141,11 +144,11 @@ impl Session {
         self.tls = true;
         self.hello = None;
         self.authenticated = false;
-        // Half a line may have come in clear.
+        // Reset the normalizer, which may hold part of a plaintext line.
         self.submitter = self.lenient.then(LineEndingNormalizer::default);
     }
 
-    /// A command that carries no mail: fine, but not for ever.
+    /// Replies to a non-mail command, and counts it toward the limit for such commands.
     pub(super) fn reply_to_idle_command(&mut self, reply: Reply) {
         self.queue_reply(&reply);
         self.counts.idle_commands += 1;
@@ -173,7 +176,7 @@ impl Session {
         {
             return self.refuse(Reply::unknown_parameter());
         }
-        // RFC 1870 6.1: refused before the client sends it all.
+        // RFC 1870 6.1: reject before the client sends the content.
         if command
             .size
             .is_some_and(|size| size > self.config.message_bytes_max)
@@ -206,11 +209,12 @@ impl Session {
         if !dsn.is_empty() && self.withholds_dsn() {
             return self.refuse(Reply::unknown_parameter());
         }
-        // Before the limit: after a 452 the client would send this recipient a second copy.
+        // Check before the limit, because after a 452 the client would send this recipient a second
+        // copy.
         if let Some(first) = envelope.recipients.iter().position(|one| *one == mailbox) {
             return self.repeated_rcpt(first, &dsn);
         }
-        // RFC 5321 4.5.3.1.10: 452, and those that were taken stay taken.
+        // RFC 5321 4.5.3.1.10: reply 452, and keep the recipients already accepted.
         if envelope.recipients.len() >= self.config.recipients_max {
             return self.refuse(Reply::too_many_recipients());
         }
@@ -241,7 +245,7 @@ impl Session {
             return self.refuse(Reply::bad_sequence());
         };
         if envelope.recipients.is_empty() {
-            // Each recipient had its refusal already.
+            // Every recipient was already rejected individually.
             return self.send_rejection(Reply::no_recipients());
         }
         let question = Question::Data(Arc::new(envelope.clone()));
@@ -253,7 +257,7 @@ impl Session {
         self.pending.push_back(Output::Ask(question));
     }
 
-    /// The answer to a question on a command; the state is Command again.
+    /// Handles the driver's decision on a command. The state has been reset to `Command`.
     pub(super) fn handle_decision(&mut self, asked: PendingCommand, answer: Answer) {
         match (asked, answer) {
             (PendingCommand::Login(login), answer) => self.login_answered(login, answer),
@@ -286,7 +290,7 @@ impl Session {
                 self.flush();
                 self.state = ServerState::Content(Box::new(Content::new(self.now, &self.config)));
             }
-            // An answer that fits no such question: the client loses nothing by coming again.
+            // The answer does not match the question, so let the client retry.
             (_, _) => self.refuse(Reply::try_again()),
         }
     }

@@ -1,4 +1,4 @@
-//! BDAT at the server: however a message is cut into chunks and packets, it is what DATA would have brought.
+//! Server BDAT tests: the content equals that of DATA, however it is split into chunks and packets.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -11,7 +11,7 @@ use crate::smuggling::{play, submit};
 const HELLO: &[u8] = b"EHLO c\r\n";
 const ENVELOPE: &[u8] = b"MAIL FROM:<a@example.com>\r\nRCPT TO:<b@example.org>\r\n";
 
-/// A transaction with chunks of these sizes, and a last one with what is left.
+/// Builds a transaction with chunks of the given sizes, and a LAST chunk with the rest.
 fn by_bdat(mut content: &[u8], sizes: &[usize]) -> Vec<u8> {
     let mut wire = ENVELOPE.to_vec();
     for size in sizes {
@@ -59,7 +59,7 @@ proptest! {
         prop_assert_eq!(submit(&wire, piece).1, vec![expected; 3]);
     }
 
-    /// The next hop gets one message with only CRLF, whatever it takes for a line end.
+    /// The stored message has only CRLF, so every next hop sees exactly one message.
     #[test]
     fn untrusted_chunks_are_normalized_without_smuggling(
         content in text(&["\r\n", "\r\n", ".", ".", "x", "\r", "\n"]),
@@ -74,7 +74,8 @@ proptest! {
         prop_assert_eq!(&play(&[HELLO, &by_data(&commits[0])].concat(), piece).1, &commits);
     }
 
-    /// Repairs change the length of content, also of that which DATA brought in the same packet, and never what a size counts.
+    /// Normalizing changes the length of content, including DATA content in the same packet, but
+    /// never which bytes a BDAT size covers.
     #[test]
     fn submitter_chunks_are_normalized_like_data(
         content in text(&["\r\n", "\n", "\r", "x", "x.", "QUIT"]),

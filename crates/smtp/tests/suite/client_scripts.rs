@@ -1,4 +1,4 @@
-//! Dialogues with the client session.
+//! Scripted dialogue tests for the client session.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -25,7 +25,7 @@ struct Client {
     closed: bool,
 }
 
-/// `sender a@b,c@d size=10 8bit utf8`
+/// Parses a transaction from script syntax: `sender a@b,c@d size=10 8bit utf8`.
 fn transaction(text: &str) -> Transaction {
     let mut words = text.split(' ');
     let sender = words.next().unwrap();

@@ -1,4 +1,5 @@
-//! Logins: both sessions understand each other by each mechanism, no input stops either, and no secret is shown.
+//! Authentication tests: client and server interoperate with every mechanism, survive any input,
+//! and leak no secret.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -42,7 +43,7 @@ fn credentials(mechanism: Mechanism, secret: &str) -> Credentials {
     }
 }
 
-/// Ann has one password, which is her token too.
+/// Decides a login for the user `ann`, whose password is also her token.
 fn decide(login: Login, verifier: &Verifier) -> server::Answer {
     assert_eq!(login.username(), "ann");
     let good = match login {
@@ -62,7 +63,7 @@ fn decide(login: Login, verifier: &Verifier) -> server::Answer {
     }
 }
 
-/// What the client is after its login: ready for a message, or told why not.
+/// Runs a login. Returns the client's failure, if any, and whether the server authenticated it.
 fn log_in(mechanism: Mechanism, secret: &str) -> (Option<client::Failure>, bool) {
     let now = Instant::now();
     let verifier = Verifier::from_password(SECRET, [1; SALT_BYTES]);
@@ -99,7 +100,7 @@ fn log_in(mechanism: Mechanism, secret: &str) -> (Option<client::Failure>, bool)
 
 #[test]
 fn client_and_server_interoperate_for_each_mechanism() {
-    // A token as long as they come is sent in a line of its own.
+    // A very long token is sent on its own line.
     for mechanism in Mechanism::ALL {
         assert_eq!(log_in(mechanism, SECRET), (None, true), "{mechanism}");
         for wrong in ["hunter3".to_owned(), "x".repeat(4000)] {
@@ -115,7 +116,7 @@ fn client_and_server_interoperate_for_each_mechanism() {
     }
 }
 
-/// Lines of logins that often make sense; where they have a password it is always the same.
+/// Generates mostly plausible AUTH lines, all with the same password.
 fn login_line() -> impl Strategy<Value = Vec<u8>> {
     let encoded = |text: String| line::encode(text.as_bytes()).expose().to_owned();
     let plain = encoded(format!("\0ann\0{SECRET}"));
@@ -130,7 +131,7 @@ fn login_line() -> impl Strategy<Value = Vec<u8>> {
         2 => Just(b"AUTH SCRAM-SHA-256 biwsbj1hbm4scj1jMWllbnQ=".to_vec()),
         4 => Just(plain.into_bytes()),
         4 => Just(secret.clone().into_bytes()),
-        // It begins as a verb does.
+        // A secret that starts like a verb.
         2 => Just(format!("mail{secret}").into_bytes()),
         1 => Just(format!("AUTH {SECRET}").into_bytes()),
         1 => Just(SECRET.into()),
@@ -185,7 +186,7 @@ proptest! {
                 other => prop_assert!(false, "{other:?}"),
             }
         }
-        // In base64, whatever stands before it.
+        // The secret in plain text, and in base64 at each alignment.
         for secret in [SECRET, "aHVudGVy", "bnRlcj", "dW50ZXIy"] {
             prop_assert!(!shown.contains(secret), "{secret} in {shown}");
         }
@@ -207,7 +208,7 @@ proptest! {
         loop {
             match session.drain() {
                 client::Output::Write(_) => {}
-                // The login is done, or the session is over and says why.
+                // The login either succeeds or ends the session with a failure.
                 client::Output::Ask(client::Question::Next) => break,
                 client::Output::Broken(failure) => {
                     prop_assert_eq!(failure.verdict, client::Verdict::Deferred);

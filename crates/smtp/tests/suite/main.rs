@@ -1,4 +1,4 @@
-//! Both sessions, fed by hand: there is no socket here.
+//! Tests for the client and server sessions, driven without sockets.
 #![allow(clippy::disallowed_methods, reason = "a test may read the clock")]
 
 mod chunks;

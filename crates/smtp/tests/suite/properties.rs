@@ -1,5 +1,5 @@
-//! What holds for any input: packets change nothing, nothing panics, what is kept stays bounded, and both sessions wired
-//! against each other deliver any content octet for octet.
+//! Property tests: packet boundaries do not matter, nothing panics, buffers stay bounded, and
+//! client and server transfer any content byte for byte.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use mail::{Envelope, Host, Mailbox, Reply, ReversePath};
 use proptest::prelude::*;
 use smtp::{client, server};
 
-/// The limits of a line and of a header block, octets.
+/// Test limits for a line and a header block, in bytes.
 const LINE_BYTES: usize = 40;
 const HEADER_BYTES: usize = 60;
 
@@ -21,14 +21,14 @@ fn greeted_server(now: Instant) -> server::Session {
     let mut config = server::Config::new(host("mx.example.org"));
     config.message_bytes_max = 300;
     config.recipients_max = 3;
-    // So small that dialogues reach them.
+    // Small enough for the generated dialogues to reach.
     config.text_line_bytes_max = LINE_BYTES;
     config.header_bytes_max = HEADER_BYTES;
     config.refuse_early_talkers = false;
     server::Session::new(Arc::new(config), now)
 }
 
-/// What a server did, without how it was cut into pieces.
+/// Everything that a server session did, independent of chunking.
 #[derive(Debug, Default, PartialEq)]
 struct ServerTranscript {
     replies: Vec<u8>,
@@ -38,7 +38,8 @@ struct ServerTranscript {
     body: Vec<u8>,
 }
 
-/// Yes to everything, but every fifth recipient is unknown and every fourth commit finds the queue full.
+/// Drains the session, accepting everything except some recipients (one in five) and commits (one
+/// in four, as queue full).
 fn drain(session: &mut server::Session, transcript: &mut ServerTranscript, now: Instant) {
     for _ in 0..100_000 {
         match session.drain() {
@@ -96,7 +97,7 @@ fn serve(input: &[u8], pieces: &[usize]) -> ServerTranscript {
     transcript
 }
 
-/// A message whose lines are near the limits: of a line, also with dots before it, and of a header block.
+/// Generates a message near the line and header limits, including dot-stuffed lines.
 fn message() -> impl Strategy<Value = String> {
     let line = prop_oneof![
         2 => "[.]{0,3}x{36,42}\r\n",
@@ -110,7 +111,7 @@ fn message() -> impl Strategy<Value = String> {
     })
 }
 
-/// Dialogues that often make sense, and often nearly do.
+/// Generates valid and almost valid dialogues.
 fn dialogue() -> impl Strategy<Value = Vec<u8>> {
     let line = prop_oneof![
         4 => Just("EHLO c.example\r\n".to_owned()),
@@ -131,7 +132,8 @@ fn dialogue() -> impl Strategy<Value = Vec<u8>> {
     proptest::collection::vec(line, 0..40).prop_map(|lines| lines.concat().into_bytes())
 }
 
-/// Sends one message over both sessions; what the server was given, and the client's verdicts.
+/// Sends one message from a client session to a server session. Returns the received content and
+/// the client's verdicts.
 fn relay(
     content: &[u8],
     pieces: usize,
@@ -223,7 +225,7 @@ proptest! {
         let whole = serve(&input, &[input.len().max(1)]);
         let bytewise = serve(&input, &[1]);
         let cut = serve(&input, &pieces);
-        // How much of an unfinished message was given out is all that may differ.
+        // Only the amount emitted of an unfinished message may differ.
         for other in [bytewise, cut] {
             prop_assert_eq!(String::from_utf8_lossy(&whole.replies), String::from_utf8_lossy(&other.replies));
             prop_assert_eq!(&whole.questions, &other.questions);
@@ -336,7 +338,7 @@ fn client(now: Instant) -> client::Session {
     client::Session::new(Arc::new(client::Config::new(host("c.example"))), now)
 }
 
-/// The driver writes content, and feeds what comes meanwhile: it drains only when that is done.
+/// The driver feeds input while it is writing, and drains only afterwards.
 #[test]
 fn flooding_next_hop_is_closed_with_bounded_memory() {
     let now = Instant::now();
@@ -372,7 +374,7 @@ fn replies_to_a_long_pipeline_may_all_come_before_the_driver_drains() {
     let transaction = client::Transaction { envelope, size: 1 };
     session.answer(client::Answer::Send(Box::new(transaction)), now);
     assert!(matches!(talk(&mut session, ""), client::Output::Wait(_)));
-    // To MAIL and to each RCPT.
+    // One reply for MAIL and one for each RCPT.
     let reply = Bytes::from(format!("250 2.1.5 {}\r\n", "x".repeat(490)));
     for _ in 0..1001 {
         session.feed(reply.clone(), now);

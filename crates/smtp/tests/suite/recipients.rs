@@ -1,4 +1,4 @@
-//! A recipient that is named several times gets one copy.
+//! Tests that a repeated recipient gets one copy.
 
 use std::sync::Arc;
 use std::time::Instant;

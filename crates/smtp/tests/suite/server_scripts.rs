@@ -1,4 +1,4 @@
-//! Dialogues with the server session.
+//! Scripted dialogue tests for the server session.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,7 +15,7 @@ struct Server {
     session: Session,
     config: Config,
     started: bool,
-    /// Questions are answered with yes, and not shown.
+    /// Accept all questions automatically and omit them from the transcript.
     auto: bool,
     show_protocol: bool,
     show_refused: bool,

@@ -1,5 +1,5 @@
-//! Ends of content that are none, each with a second message hidden behind it: whatever another server takes them for, we
-//! never take two messages where a strict client sent one (CVE-2023-51764 and its relatives).
+//! SMTP smuggling tests (CVE-2023-51764 and related). Each hides a second message after a false
+//! terminator, and the server must never accept two messages.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -10,14 +10,14 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use smtp::server::{Answer, Config, Output, Question, Session};
 
-/// Replies, and the content of each commit.
+/// Feeds `input` to a server session. Returns the replies and the content of each commit.
 pub fn play(input: &[u8], piece: usize) -> (String, Vec<Vec<u8>>) {
     let now = Instant::now();
     let config = Config::new(Host::parse("mx.example.org").unwrap());
     talk(Session::new(Arc::new(config), now), now, input, piece)
 }
 
-/// The same with a client that may relay.
+/// Like `play`, but for a client that may relay.
 pub fn submit(input: &[u8], piece: usize) -> (String, Vec<Vec<u8>>) {
     let now = Instant::now();
     let config = Config::new(Host::parse("mx.example.org").unwrap());
@@ -125,7 +125,7 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// What such a client gets wrong is put right, and still no server finds another message in it than this one.
+    /// Normalizing a trusted client's line endings must not let any server find an extra message.
     #[test]
     fn trusted_client_cannot_smuggle(
         ends in proptest::collection::vec(prop_oneof![Just("\r"), Just("\n"), Just("."), Just("\r\n"), Just("x")], 0..9),

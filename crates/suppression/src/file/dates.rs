@@ -1,4 +1,4 @@
-//! Dates as providers and spreadsheets write them. A time without a zone is UTC.
+//! Parses the date formats used by providers and spreadsheets. A time without a zone is UTC.
 
 use jiff::civil::{Date, Time, date};
 
@@ -19,7 +19,8 @@ pub enum DateOrder {
     MonthFirst,
 }
 
-/// Milliseconds since the Unix epoch. Without an order, a date that has two readings is an error.
+/// Parses a date into ms since the Unix epoch. An ambiguous date is an error unless `order` is
+/// given.
 pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<u64, String> {
     let found = match order {
         Some(order) => read(text, order),
@@ -40,7 +41,7 @@ pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<u64, String>
     })
 }
 
-/// The order of a date that is valid in only one.
+/// Returns the day/month order of a date that is valid in only one order.
 pub(super) fn order_of(text: &str) -> Option<DateOrder> {
     match parse_both_orders(text) {
         (Some(_), None) => Some(DateOrder::DayFirst),
@@ -80,7 +81,8 @@ fn read(text: &str, order: DateOrder) -> Option<u64> {
     u64::try_from(since_epoch.as_millis() - offset_ms).ok()
 }
 
-/// A spreadsheet's serial number, or Unix time in seconds or milliseconds: the number of digits tells which.
+/// Parses a spreadsheet serial number, or Unix time in seconds or milliseconds, depending on the
+/// digit count.
 fn number(text: &str) -> Option<u64> {
     let (whole, fraction) = text.split_once(['.', ',']).unwrap_or((text, ""));
     if !whole
@@ -133,7 +135,7 @@ fn calendar_day(text: &str, order: DateOrder) -> Option<Date> {
     Date::new(year, month, day.parse().ok()?).ok()
 }
 
-/// The position, from 1, of the name that a word abbreviates.
+/// Returns the 1-based position of the name that `word` abbreviates.
 fn name_position(names: &str, word: &str) -> Option<i8> {
     if word.len() < 3 {
         return None;
@@ -144,7 +146,7 @@ fn name_position(names: &str, word: &str) -> Option<i8> {
         .map(|at| at as i8 + 1)
 }
 
-/// The time to the second, and its zone's offset in milliseconds.
+/// Parses a time to the second. Also returns its UTC offset in milliseconds.
 fn time_of_day(text: &str) -> Option<(Time, i128)> {
     let rest = text.trim_start_matches(|c: char| c.is_ascii_digit() || ":.,".contains(c));
     let clock = text[..text.len() - rest.len()].split(['.', ',']).next()?;
@@ -163,7 +165,8 @@ fn time_of_day(text: &str) -> Option<(Time, i128)> {
     Some((Time::new(hour, minute, second, 0).ok()?, offset_ms(zone)?))
 }
 
-/// A name such as CST stands for several zones, and is accepted only after a numeric offset.
+/// Parses a UTC offset. Zone names such as CST are ambiguous and accepted only after a numeric
+/// offset.
 fn offset_ms(zone: &str) -> Option<i128> {
     let zone = zone.trim_start_matches("utc").trim_start_matches("gmt");
     let (sign, digits) = match zone.split_at_checked(1) {

@@ -4,13 +4,14 @@ use mail::escape;
 
 use crate::entry::{Entry, format_time};
 
-/// A spreadsheet takes a cell that starts with one of these for a formula. The apostrophe escapes them, and itself.
+/// Spreadsheets treat a cell starting with one of these as a formula. A leading apostrophe escapes
+/// them, and itself.
 const ESCAPED: [char; 5] = ['=', '+', '-', '@', '\''];
 
-/// The entries under a header row, in a form that [`import`](super::import()) reads.
+/// Writes the entries as CSV with a header row, readable by [`import`](super::import()).
 ///
 /// # Errors
-/// The CSV writer failed.
+/// Fails if the CSV writer fails.
 pub fn export(entries: &[Entry]) -> std::io::Result<String> {
     let mut writer = csv::WriterBuilder::new()
         .quote_style(csv::QuoteStyle::Always)
@@ -40,9 +41,11 @@ pub fn export(entries: &[Entry]) -> std::io::Result<String> {
     Ok(text)
 }
 
-/// Keeps a spreadsheet from reading the text as a formula, and escapes direction overrides and the like.
+/// Keeps a spreadsheet from reading the text as a formula, and escapes direction overrides and the
+/// like.
 ///
-/// Where the list separator is a semicolon, a spreadsheet starts a cell after each one, so those places are escaped too.
+/// Where the list separator is a semicolon, a spreadsheet starts a cell after each one, so those
+/// places are escaped too.
 pub fn escape_cell(cell: &str) -> String {
     let escape_part = |part: &str| {
         if needs_escape(part) {

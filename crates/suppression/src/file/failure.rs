@@ -1,4 +1,4 @@
-//! Whether a row that reports a failed delivery is a reason to suppress its address. Providers
+//! Decides whether a row describing a failed delivery justifies suppressing its address. Providers
 //! list blocks and temporary failures in the same form as hard bounces.
 
 use csv::StringRecord;
@@ -8,7 +8,7 @@ use mail::EnhancedCode;
 use super::layout::{Column, Layout, keyword, parse_cause};
 use crate::entry::Cause;
 
-/// A full mailbox has the same class as a disabled one, but it recovers.
+/// Words that indicate a full mailbox. It is classified like a disabled mailbox, but it recovers.
 const MAILBOX_FULL: [&str; 6] = ["quota", "overquota", "full", "space", "storage", "size"];
 
 /// Postmark's bounce types that do not show an address to be invalid, as keywords.
@@ -19,13 +19,14 @@ const POSTMARK_OTHER_TYPES: &str = "addresschange autoresponder blocked challeng
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Decision {
     Import,
-    /// A permanent refusal whose cause is not known.
+    /// A permanent rejection with an unknown cause.
     ImportWithWarning,
     /// The address may well be valid.
     Skip,
 }
 
-/// `is_failure`: the row is known to report a failure, even if it has no status code.
+/// Decides whether to import a row. Set `is_failure` if the row is known to describe a failure even
+/// without a status code.
 pub(super) fn decide(layout: &Layout, row: &StringRecord, is_failure: bool) -> Decision {
     let cell = |column| layout.cell(row, column);
     if !cell(Column::Cause).is_empty() {
@@ -55,7 +56,7 @@ pub(super) fn decide(layout: &Layout, row: &StringRecord, is_failure: bool) -> D
     }
 }
 
-/// `None`: neither cell has a status code or a reply code.
+/// Decides based on the SMTP reply. Returns `None` if neither cell has a status code or reply code.
 fn by_reply(status: &str, text: &str) -> Option<Decision> {
     let mut words = text.split([' ', '-']);
     let code = words.next().and_then(reply_code).or(reply_code(status));
@@ -93,7 +94,7 @@ fn by_reply(status: &str, text: &str) -> Option<Decision> {
     })
 }
 
-/// The codes with which hosts refuse mail (RFC 5321 section 4.2.3).
+/// Parses an SMTP reply code that rejects mail (RFC 5321 section 4.2.3).
 fn reply_code(word: &str) -> Option<u16> {
     let code: u16 = word.parse().ok()?;
     matches!(code, 421 | 450..=455 | 550..=559).then_some(code)

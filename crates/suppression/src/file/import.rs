@@ -13,36 +13,37 @@ use super::layout::{Column, Layout, keyword, parse_cause};
 use super::text::{Rows, decode};
 use crate::entry::{Cause, Entry, clean_text, normalize_address, normalize_tenant};
 
-/// What the user says about a file.
+/// User-supplied import options.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Options<'a> {
-    /// The normalized tenant of rows that name none.
+    /// The normalized tenant for rows that do not specify one.
     pub tenant: &'a str,
-    /// A row that names another tenant is invalid.
+    /// Whether a row that specifies another tenant is invalid.
     pub only_this_tenant: bool,
-    /// The cause of rows that name none.
+    /// The cause for rows that do not specify one.
     pub cause: Option<Cause>,
-    /// `None`: the file's unambiguous dates decide.
+    /// Day/month order. If `None`, it is inferred from the file's unambiguous dates.
     pub date_order: Option<DateOrder>,
-    /// The name of the file's encoding; `None`: it is detected.
+    /// The file's encoding. If `None`, it is detected.
     pub encoding: Option<&'a str>,
 }
 
-/// What a file holds.
+/// The result of parsing a suppression list file.
 #[derive(Default, Debug)]
 pub struct Import {
-    /// Sorted by tenant and address. Of several rows for one address, the first of those that end last is kept.
+    /// Entries sorted by tenant and address. For duplicate addresses, the first row with the latest
+    /// expiry is kept.
     pub entries: Vec<Entry>,
-    /// For each row that cannot be read: its line, or its number in JSON, and the cause.
+    /// One message per invalid row, with its line (or JSON record number) and the reason.
     pub invalid: Vec<String>,
     /// Assumptions that the user should know of.
     pub warnings: Vec<String>,
 }
 
-/// Reads a list.
+/// Parses a suppression list in CSV or JSON.
 ///
 /// # Errors
-/// Why the file as a whole cannot be read, and what to do.
+/// Fails if the file as a whole is unreadable. The message says how to fix it.
 pub fn import(bytes: &[u8], options: Options<'_>) -> Result<Import, String> {
     let (text, is_encoding_guessed) = decode(bytes, options.encoding)?;
     let mut collector = Collector::default();
@@ -159,7 +160,7 @@ fn read_json(
     Ok(())
 }
 
-/// The cause that all records of a list have, and the list's name.
+/// Returns the cause implied for all records of a SendGrid list, and the list's name.
 fn implied_cause(list: SendGridList) -> Option<(Cause, &'static str)> {
     match list {
         SendGridList::BouncesOrBlocks => None,
@@ -235,7 +236,7 @@ impl Collector {
     }
 }
 
-/// The order that all unambiguous dates agree on.
+/// Returns the day/month order if all unambiguous dates agree on one.
 fn infer_date_order(layout: &Layout, rows: &Rows) -> Option<DateOrder> {
     let cells = rows.iter().flat_map(|(_, row)| {
         [Column::Created, Column::Expires].map(|column| dates::order_of(layout.cell(&row, column)))

@@ -56,7 +56,7 @@ pub(super) fn is_json(text: &str) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(['}', '"', '\'']))
 }
 
-/// Without the code fence of text that was copied from a chat.
+/// Strips the code fence from text that was copied from a chat.
 fn strip_code_fence(text: &str) -> &str {
     match text.strip_prefix("```") {
         Some(rest) => rest
@@ -92,7 +92,7 @@ struct Pages<'a> {
     records: u64,
     /// Postmark's count of the records on all pages.
     total: u64,
-    /// The latest page of SES points to another one.
+    /// Whether the latest SES page points to a further page.
     has_next_token: bool,
 }
 

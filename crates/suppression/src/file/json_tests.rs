@@ -1,4 +1,4 @@
-//! The JSON of the providers' APIs, and failures that must not suppress an address.
+//! Tests importing provider API JSON, and failures that must not suppress an address.
 
 use super::{Import, Options, import};
 use crate::entry::Cause::{self, Bounce, Complaint, Manual, Unsubscribe};

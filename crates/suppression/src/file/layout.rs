@@ -9,7 +9,7 @@ use crate::entry::{Cause, clean_text, normalize_address};
 
 /// Lines within which the table must start. Titles and export details take a handful.
 const HEAD_LINES_MAX: usize = 100;
-/// Of two that fit equally well, the later one is taken.
+/// Candidate separators. On a tie, the later one wins.
 const SEPARATORS: &[u8] = b"|\t;,";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) enum Column {
     Event,
     Actor,
     Note,
-    /// The time of the entry if there is no other.
+    /// Used as the creation time if the row has no other.
     BouncedAt,
     /// A column that Postmark's list of bounces has. Other lists may have it too.
     BounceMarker,
@@ -33,7 +33,7 @@ pub(super) enum Column {
     Inactive,
 }
 
-/// The names of each column as keywords, the best first.
+/// Header names for each column, normalized by `keyword`, in order of preference.
 const NAMES: [(Column, &str); 14] = [
     (
         Column::Address,
@@ -65,9 +65,9 @@ pub(super) struct Layout {
     /// Lines above the table, whose first row may be a header.
     pub(super) title_lines: usize,
     pub(super) has_header: bool,
-    /// Cells of the table's first row.
+    /// Number of cells in the table's first row.
     pub(super) width: usize,
-    /// The names in the header that stand for no column.
+    /// Header names that match no known column.
     pub(super) ignored: Vec<String>,
     columns: Vec<(Column, usize)>,
 }
@@ -92,7 +92,8 @@ impl Layout {
         }
     }
 
-    /// For the field names of a JSON object; `None` if none of them stands for the address.
+    /// Builds a layout from a JSON object's field names. Returns `None` if there is no address
+    /// field.
     pub(super) fn from_field_names(names: &StringRecord) -> Option<Layout> {
         Some(Layout::new(names, columns_by_name(names)?, true))
     }
@@ -145,7 +146,7 @@ impl Layout {
         at_line(first, false).ok_or_else(|| format!("line {}: the row does not have exactly one valid mail address; correct it, or {advice}", first + 1))
     }
 
-    /// The trimmed cell; empty if the file or the row lacks the column.
+    /// Returns the trimmed cell, or an empty string if the file or row lacks the column.
     pub(super) fn cell<'a>(&self, row: &'a StringRecord, column: Column) -> &'a str {
         let found = self.columns.iter().find(|(known, _)| *known == column);
         found.and_then(|(_, at)| row.get(*at)).unwrap_or("").trim()
@@ -179,7 +180,7 @@ fn columns_by_content(row: &StringRecord) -> Option<Vec<(Column, usize)>> {
     addresses.next().is_none().then_some(columns)
 }
 
-/// Letters and digits only, in lower case.
+/// Normalizes text to lowercase letters and digits.
 pub(super) fn keyword(text: &str) -> String {
     text.nfkc()
         .filter(|c| c.is_alphanumeric())
@@ -187,7 +188,7 @@ pub(super) fn keyword(text: &str) -> String {
         .collect()
 }
 
-/// The cause for our own word or a provider's.
+/// Parses a cause from Postroad's or a provider's name for it.
 pub(super) fn parse_cause(text: &str) -> Option<Cause> {
     match keyword(text).as_str() {
         "manual" | "manualsuppression" | "manuallydeactivated" => Some(Cause::Manual),

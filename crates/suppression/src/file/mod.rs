@@ -1,5 +1,5 @@
-//! Suppression lists as files: CSV and JSON are read as providers and spreadsheets write them, and
-//! CSV is written so that spreadsheets run nothing. Pure.
+//! Imports and exports suppression lists, without I/O. Reads CSV and JSON as written by providers
+//! and spreadsheets. Writes CSV that is safe from formula injection.
 
 mod dates;
 mod export;

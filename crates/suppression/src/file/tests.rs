@@ -1,4 +1,4 @@
-//! Files as providers and spreadsheets write them.
+//! Tests with files as written by providers and spreadsheets.
 
 use super::{DateOrder, Options, export, import};
 use crate::entry::{Cause, Entry, format_time};

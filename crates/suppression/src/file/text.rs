@@ -1,12 +1,12 @@
-//! From the octets of a file to rows with their line numbers.
+//! Decodes a file's bytes into rows with line numbers.
 
 use csv::StringRecord;
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
 
-/// Octets that are inspected to recognize UTF-16 without a byte order mark: a line or two.
+/// Number of bytes inspected to detect UTF-16 without a byte order mark: a line or two.
 const SNIFF_BYTES: usize = 200;
 
-/// How files start that people mistake for CSV.
+/// Magic numbers of file formats that users mistake for CSV.
 const OTHER_FORMATS: [(&[u8], &str); 5] = [
     (b"PK\x03\x04", "a workbook or a ZIP archive"),
     (b"\xd0\xcf\x11\xe0", "an Excel workbook"),
@@ -15,7 +15,7 @@ const OTHER_FORMATS: [(&[u8], &str); 5] = [
     (b"\0\0\xfe\xff", "in UTF-32"),
 ];
 
-/// The text with LF line ends, and whether its encoding is a guess.
+/// Decodes the file to text with LF line endings. Also returns whether the encoding was guessed.
 pub(super) fn decode(bytes: &[u8], label: Option<&str>) -> Result<(String, bool), String> {
     if let Some((_, format)) = OTHER_FORMATS
         .iter()
@@ -78,8 +78,8 @@ pub(super) struct Rows {
 }
 
 impl Rows {
-    /// Does two things that the CSV reader does not: it drops spaces before an opening quote, and it refuses a quote that is never
-    /// closed, which would swallow the rows after it.
+    /// Preprocesses text for the CSV reader. Drops spaces before an opening quote, and rejects an
+    /// unclosed quote, which would swallow the following rows.
     pub(super) fn new(source: &str, separator: u8, lines_before: usize) -> Result<Rows, String> {
         let ends_cell = |c: char| c == '\n' || c == char::from(separator);
         let mut text = String::with_capacity(source.len());
@@ -113,7 +113,7 @@ impl Rows {
         }
     }
 
-    /// The rows that are not empty, each with the line on which it starts.
+    /// Returns the non-empty rows, each with its starting line number.
     pub(super) fn iter(&self) -> impl Iterator<Item = (usize, StringRecord)> {
         let bytes = self.text.as_bytes();
         let reader = csv::ReaderBuilder::new()

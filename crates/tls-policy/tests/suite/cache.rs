@@ -1,4 +1,4 @@
-//! When a policy holds and when it is fetched.
+//! Tests for MTA-STS policy expiry and refresh.
 
 use std::sync::Arc;
 

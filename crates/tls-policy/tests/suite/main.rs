@@ -1,4 +1,4 @@
-//! Texts, times and certificates in, decisions out.
+//! Tests for the MTA-STS and DANE decision logic.
 
 mod cache;
 mod dane;

@@ -1,27 +1,27 @@
-//! The hashes of a body in one canonical form (RFC 6376 sections 3.4.3 and 3.4.4), from pieces that end anywhere. One pass serves
-//! all signatures of that form, whatever lengths they cover.
+//! Streaming body canonicalization and hashing (RFC 6376 sections 3.4.3 and 3.4.4). One pass serves
+//! all signatures with the same canonicalization, whatever their `l=` lengths.
 
 use aws_lc_rs::digest::{Context, Digest, SHA256};
 use memchr::memchr;
 
 use super::signature::Canonicalization;
 
-/// Octets that are gathered before they are hashed: a call for each line costs more than the copy.
+/// Bytes buffered before hashing, because a hash call per line costs more than the copy.
 const GATHER_BYTES: usize = 8 * 1024;
 
-/// A hash, and the octets of the canonical body that it covers; `None`: all.
+/// The number of canonical body bytes covered (`None` for all), and their hash.
 pub(super) type PrefixHash = (Option<u64>, Digest);
 
-/// Brings a body into its form and hashes that.
+/// Canonicalizes and hashes a body incrementally.
 pub(super) struct BodyHasher {
     form: Canonicalization,
-    /// Line ends that count only when something follows.
+    /// Pending line endings, hashed only if more content follows.
     line_ends: u64,
-    /// White space that counts only when something follows within its line.
+    /// Pending whitespace, hashed only if more content follows on the line.
     space: bool,
-    /// The last piece ended in a carriage return.
+    /// Whether the previous chunk ended with CR.
     cr: bool,
-    /// The body is more than empty lines.
+    /// Whether the body has any non-empty line.
     any: bool,
     sink: Sink,
 }
@@ -29,7 +29,7 @@ pub(super) struct BodyHasher {
 struct Sink {
     context: Context,
     gathered: Vec<u8>,
-    /// Octets that the context has seen.
+    /// Number of bytes hashed so far.
     bytes_hashed: u64,
     /// The lengths that are not reached yet, the shortest last.
     lengths: Vec<u64>,
@@ -37,7 +37,7 @@ struct Sink {
 }
 
 impl BodyHasher {
-    /// For the whole body, and for its first so many octets.
+    /// Creates a hasher for the whole body and for each prefix length in `lengths`.
     pub(super) fn new(form: Canonicalization, mut lengths: Vec<u64>) -> BodyHasher {
         lengths.sort_unstable_by(|a, b| b.cmp(a));
         BodyHasher {
@@ -77,12 +77,13 @@ impl BodyHasher {
         }
     }
 
-    /// The hashes of the lengths that the body reached, then that of the whole; and the octets of the whole.
+    /// Returns the hash of each prefix length reached, followed by that of the whole body, and the
+    /// canonical body's length in bytes.
     pub(super) fn finish(mut self) -> (Vec<PrefixHash>, u64) {
         if self.cr {
             self.data(b"\r");
         }
-        // An empty body is one line end in the simple form, and nothing in the relaxed one.
+        // An empty body canonicalizes to CRLF under simple, and to nothing under relaxed.
         if self.any || self.form == Canonicalization::Simple {
             self.sink.write(b"\r\n");
         }
@@ -99,7 +100,8 @@ impl BodyHasher {
         if self.form == Canonicalization::Simple {
             return self.data(text);
         }
-        // Most lines are in the relaxed form already. No early exit and no branch, so that the compiler uses vectors.
+        // Most lines are already canonical. The check is branch-free so that the compiler can
+        // vectorize it.
         let pairs = text.iter().zip(rest);
         let to_reduce = pairs.fold(false, |found, (a, b)| {
             found | (*b == b'\t') | ((*a == b' ') & (*b == b' '))
@@ -115,7 +117,7 @@ impl BodyHasher {
         }
     }
 
-    /// Something that counts, and with it all that waited.
+    /// Hashes `text`, preceded by any pending line endings and whitespace.
     fn data(&mut self, text: &[u8]) {
         for _ in 0..std::mem::take(&mut self.line_ends) {
             self.sink.write(b"\r\n");

@@ -7,19 +7,20 @@ use aws_lc_rs::digest::{Context, Digest, SHA256};
 use super::signature::{Canonicalization, Signature};
 use crate::header::Field;
 
-/// The fields of a header by name, so that a signature costs what it covers and not a search for each name.
+/// Header fields indexed by name, so that hashing does not search the header for each signed name.
 pub(super) struct FieldIndex<'a> {
     fields: &'a [Field<'a>],
-    /// By name in lower case, from the top.
+    /// Field positions by lower-case name, from top to bottom.
     places: HashMap<Vec<u8>, Vec<usize>>,
 }
 
-/// What a signature leaves open to change.
+/// Security-relevant header fields that a signature does not cover.
 #[derive(Clone, Copy)]
 pub(super) struct UnsignedFields {
-    /// A From field.
+    /// Whether a From field is unsigned.
     pub(super) from: bool,
-    /// A Content-Type other than plain text, with which an appended text can hide the signed one.
+    /// Whether a Content-Type other than plain text is unsigned. Appended text could then hide the
+    /// signed content.
     pub(super) structure: bool,
 }
 
@@ -33,7 +34,8 @@ impl<'a> FieldIndex<'a> {
         FieldIndex { fields, places }
     }
 
-    /// The hash for the signature in the field at `signature_index`, and what it does not cover.
+    /// Computes the header hash for the signature at field index `signature_index`, and reports
+    /// what it leaves unsigned.
     pub(super) fn hash(
         &self,
         signature: &Signature,
@@ -43,7 +45,8 @@ impl<'a> FieldIndex<'a> {
         let mut left: HashMap<&str, &[usize]> = HashMap::new();
         let mut out = Vec::new();
         for name in signature.fields.split(':').map(str::trim_ascii) {
-            // RFC 6376 section 5.4.2: from the bottom, each field once; a name without a field stands for nothing.
+            // RFC 6376 section 5.4.2: use each field once, from the bottom up. Names without a
+            // field contribute nothing.
             let Some(all) = self.places.get(name.as_bytes()) else {
                 continue;
             };
@@ -77,7 +80,8 @@ impl<'a> FieldIndex<'a> {
     }
 }
 
-/// Writes a field with this value in the place of what `out` held (RFC 6376 sections 3.4.1 and 3.4.2).
+/// Replaces the contents of `out` with the canonical form of `field`, using `value` (RFC 6376
+/// sections 3.4.1 and 3.4.2).
 fn canonical(field: &Field<'_>, value: &[u8], form: Canonicalization, out: &mut Vec<u8>) {
     out.clear();
     if form == Canonicalization::Simple {
@@ -99,7 +103,7 @@ fn canonical(field: &Field<'_>, value: &[u8], form: Canonicalization, out: &mut 
     out.extend_from_slice(b"\r\n");
 }
 
-/// The value of a signature's field with nothing behind `b=`.
+/// Returns a signature field's value with the `b=` tag emptied.
 fn without_data(value: &[u8]) -> Vec<u8> {
     let tags = value.split(|byte| *byte == b';').map(|tag| {
         match tag.iter().position(|byte| *byte == b'=') {

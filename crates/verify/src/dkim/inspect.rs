@@ -1,18 +1,18 @@
-//! What can be learned about DKIM signatures without their keys.
+//! Checks DKIM signatures offline, without their keys.
 
 use super::SIGNATURES_MAX;
 use super::body_hash::BodyHasher;
 use super::signature::{self, Signature};
 use crate::header;
 
-/// One signature, checked as far as that needs neither the DNS nor a clock.
+/// The result of checking one signature without DNS or a clock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inspection {
     /// The signing domain (`d=`), as lower-case A-labels.
     pub domain: Option<String>,
     /// The selector (`s=`).
     pub selector: Option<String>,
-    /// Why it cannot pass with any key.
+    /// Why the signature cannot pass with any key, if so.
     pub fault: Option<&'static str>,
     /// The names in `h=`, in lower case.
     pub fields: Vec<String>,

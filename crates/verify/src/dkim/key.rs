@@ -1,4 +1,4 @@
-//! The record of a public key (RFC 6376 section 3.6.1).
+//! Parses DKIM public key records (RFC 6376 section 3.6.1).
 
 use aws_lc_rs::digest::Digest;
 use aws_lc_rs::signature::{
@@ -8,53 +8,53 @@ use aws_lc_rs::signature::{
 use super::tags::{Tags, base64};
 use crate::text::escaped;
 
-/// Bits of an RSA key at least (RFC 8301 section 3.2).
+/// Minimum RSA key size in bits (RFC 8301 section 3.2).
 const RSA_BITS_MIN: usize = 1024;
-/// Bits of an RSA key at most: twice what that section demands, and the most that the library takes.
+/// Maximum RSA key size in bits: twice what RFC 8301 requires, and the library's limit.
 const RSA_BITS_MAX: usize = 8192;
-/// Octets of an Ed25519 key (RFC 8463 section 4.2).
+/// Size of an Ed25519 key in bytes (RFC 8463 section 4.2).
 const ED25519_BYTES: usize = 32;
-/// Octets of an unknown key type that are quoted.
+/// Maximum bytes of an unknown key type quoted in an error.
 const TYPE_BYTES_MAX: usize = 20;
 /// Tags of DER.
 const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;
 const SEQUENCE: u8 = 0x30;
 
-/// How a key signs; both hash with SHA-256.
+/// The signature algorithm of a key. Both use SHA-256.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyType {
-    /// RFC 6376.
+    /// RSA (RFC 6376).
     Rsa,
-    /// RFC 8463.
+    /// Ed25519 (RFC 8463).
     Ed25519,
 }
 
-/// A key that can verify mail.
+/// A DKIM public key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Key {
-    /// Its type.
+    /// The key's algorithm.
     pub kind: KeyType,
-    /// Its size: of the modulus, or 256.
+    /// Size in bits: that of the RSA modulus, or 256 for Ed25519.
     pub bits: usize,
     /// The domain says that it is only testing DKIM (`t=y`).
     pub testing: bool,
     /// The value of `p=`, decoded.
     pub data: Vec<u8>,
-    /// It does not sign for subdomains (`t=s`).
+    /// Whether the key is invalid for subdomains (`t=s`).
     pub(super) strict: bool,
 }
 
-/// Why a record is no key that can verify mail.
+/// Why a DKIM key record is unusable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyRecordError {
-    /// It is no list of tags, or lacks one.
+    /// The tag list is malformed or lacks a required tag.
     #[error("the key record is not valid: {0}")]
     Syntax(String),
     /// `p=` is empty.
     #[error("the key is revoked")]
     Revoked,
-    /// The value of `k=`.
+    /// `k=` has this unknown value.
     #[error("the key is of the unknown type {0}")]
     UnknownType(String),
     /// `s=` names other services.
@@ -63,22 +63,22 @@ pub enum KeyRecordError {
     /// `h=` names other hashes.
     #[error("the key does not allow SHA-256")]
     NoSha256,
-    /// `p=` is no key of its type.
+    /// `p=` is not a valid key of the declared type.
     #[error("the key cannot be read: it may be truncated, or not of the type that the record says")]
     Unreadable,
-    /// Its bits.
+    /// The RSA key has too few bits.
     #[error("the key has {0} bits, fewer than {RSA_BITS_MIN}")]
     TooShort(usize),
-    /// Its bits.
+    /// The RSA key has too many bits.
     #[error("the key has {0} bits, more than {RSA_BITS_MAX}")]
     TooLong(usize),
 }
 
 impl Key {
-    /// Reads a TXT record.
+    /// Parses a DKIM TXT record.
     ///
     /// # Errors
-    /// When no signature can be verified with it.
+    /// Fails if the record cannot verify any signature.
     pub fn parse(record: &[u8]) -> Result<Key, KeyRecordError> {
         let syntax = |what: &str| KeyRecordError::Syntax(what.to_owned());
         let text = String::from_utf8_lossy(record);
@@ -119,7 +119,7 @@ impl Key {
         })
     }
 
-    /// Whether this key made the signature over a header with this hash.
+    /// Returns whether `signature` is valid for this key and header hash.
     pub(super) fn verify_signature(&self, hash: &Digest, signature: &[u8]) -> bool {
         let verified = match self.kind {
             KeyType::Rsa => {
@@ -135,7 +135,8 @@ impl Key {
     }
 }
 
-/// Of a SubjectPublicKeyInfo, as nearly all publish it, or of the bare RSAPublicKey that the standard's text names.
+/// Returns the RSA modulus size from a SubjectPublicKeyInfo, which nearly all domains publish, or a
+/// bare RSAPublicKey, which the RFC specifies.
 fn modulus_bits(der: &[u8]) -> Option<usize> {
     let (mut key, _) = element(der, SEQUENCE)?;
     if let Some((_algorithm, rest)) = element(key, SEQUENCE) {
@@ -147,7 +148,8 @@ fn modulus_bits(der: &[u8]) -> Option<usize> {
     Some(8 * (modulus.len() - first) - modulus[first].leading_zeros() as usize)
 }
 
-/// The content of the first element if it has this tag, and what follows it. A record is too short for longer lengths.
+/// Returns the content of the first DER element and the rest, if the element has `tag`. Two length
+/// bytes suffice for a DNS record.
 fn element(der: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     let (length, rest) = match der.strip_prefix(&[tag])? {
         [length @ 0..=0x7f, rest @ ..] | [0x81, length, rest @ ..] => (u16::from(*length), rest),

@@ -1,4 +1,4 @@
-//! DKIM (RFC 6376 section 6): the signatures of a message, verified while its body passes.
+//! Streaming DKIM verification (RFC 6376 section 6).
 
 mod body_hash;
 mod header_hash;
@@ -23,26 +23,28 @@ pub use inspect::{Inspection, inspect};
 pub use key::{Key, KeyRecordError, KeyType};
 use signature::{Canonicalization, Signature};
 
-/// Signatures of one message that are verified: each costs a lookup and a pass over the header. Mail that went through a provider,
-/// a list and a forwarder, each with two algorithms, has six. Those that can count for DMARC are taken first.
+/// Maximum signatures verified per message; each costs a lookup and a pass over the header. Mail
+/// signed with two algorithms by a provider, a list and a forwarder has six. Signatures relevant to
+/// DMARC take priority.
 pub const SIGNATURES_MAX: usize = 10;
-/// Records at the name of a key that are tried. There must be one only (RFC 6376 section 3.6.2.2); a change of keys may leave two.
+/// Maximum key records tried per selector. There should be only one (RFC 6376 section 3.6.2.2), but
+/// a key rotation may leave two.
 const KEYS_MAX: usize = 3;
 
-/// What came of one signature.
+/// The verification result of one DKIM signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DkimResult {
     /// The result (RFC 8601 section 2.7.1).
     pub outcome: Outcome,
-    /// Who signed (`d=`), as lower-case A-labels.
+    /// The signing domain (`d=`), as lower-case A-labels.
     pub domain: Option<String>,
-    /// With which key (`s=`).
+    /// The selector (`s=`).
     pub selector: Option<String>,
-    /// How (`a=`).
+    /// The algorithm (`a=`).
     pub algorithm: Option<String>,
     /// The first characters of the signature itself (`b=`).
     pub signature: Option<String>,
-    /// Why it is no pass, or what a pass does not cover.
+    /// Why the signature did not pass, or what a passing signature leaves unsigned.
     pub reason: Option<String>,
 }
 
@@ -64,12 +66,12 @@ impl DkimResult {
     }
 }
 
-/// The signatures of a message whose body is still to come.
+/// Verifies a message's DKIM signatures while its body streams in.
 #[derive(Default)]
 pub(crate) struct DkimVerifier {
-    /// In the order of the header, each with what is still to be done.
+    /// Each signature's result and remaining work, in header order.
     all: Vec<(DkimResult, Option<Pending>)>,
-    /// One for each form that a signature uses.
+    /// One hasher for each body canonicalization in use.
     bodies: Vec<BodyHasher>,
 }
 
@@ -81,7 +83,8 @@ struct Pending {
 }
 
 impl DkimVerifier {
-    /// Hashes the header and starts to look up keys. `authors`: the domains in From; `now`: seconds since 1970.
+    /// Hashes the header and starts the key lookups. `authors` are the From domains, and `now` is
+    /// in seconds since the Unix epoch.
     pub(crate) fn begin(
         resolver: &Resolver,
         limit: Duration,
@@ -101,7 +104,7 @@ impl DkimVerifier {
             let rank = (signature.is_err(), Reverse(shared.max()));
             read.push((rank, place, result, signature));
             if read.len() > SIGNATURES_MAX {
-                // The last of the least useful ones.
+                // Drop the last of the lowest-ranked signatures.
                 let least = (0..read.len()).max_by_key(|at| read[*at].0);
                 drop(read.remove(least.unwrap_or(0)));
                 skipped += 1;
@@ -195,10 +198,11 @@ impl Pending {
         (hashes, body_length): &(Vec<PrefixHash>, u64),
     ) -> DkimResult {
         let signature = &self.signature;
-        // Some signers count the body before they bring it into its form. If their hash is that of the whole, nothing is unsigned.
+        // Some signers compute `l=` before canonicalization. If it covers the whole body, nothing
+        // is unsigned.
         let covered = signature.length.filter(|length| length < body_length);
         let hash = hashes.iter().find(|(length, _)| *length == covered);
-        // Before the key: whatever the DNS says, or fails to say, this signature is broken.
+        // Check the body first: a mismatch fails regardless of the key lookup.
         if hash.is_none_or(|(_, hash)| hash.as_ref() != signature.body_hash.as_slice()) {
             return result.with_outcome(Outcome::Fail, "the body was changed");
         }
@@ -221,11 +225,11 @@ impl Pending {
                     failure = (Outcome::Fail, reason.into());
                     continue;
                 }
-                // RFC 6376 section 8.15: a reader may be shown the From that nobody signed.
+                // RFC 6376 section 8.15: a client may display the unsigned From.
                 Ok(_) if self.unsigned.from => {
                     return result.with_outcome(Outcome::Policy, "a From field was added");
                 }
-                // RFC 6376 section 8.2: with both, all that a reader sees can be replaced.
+                // RFC 6376 section 8.2: together these let an attacker replace all visible content.
                 Ok(_) if covered.is_some() && self.unsigned.structure => {
                     let reason = "neither the end of the body nor its Content-Type is signed";
                     return result.with_outcome(Outcome::Policy, reason);

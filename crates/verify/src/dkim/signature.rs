@@ -1,28 +1,28 @@
-//! What a DKIM-Signature field says (RFC 6376 sections 3.5 and 6.1.1).
+//! Parses DKIM-Signature fields (RFC 6376 sections 3.5 and 6.1.1).
 
 use super::tags::{Tags, base64};
 use super::{DkimResult, KeyType};
 use crate::{Outcome, text};
 
-/// Seconds that a signature counts beyond its expiry: the signer's clock may be behind.
+/// Grace period after a signature's expiry, in seconds, because the signer's clock may be behind.
 const CLOCK_SKEW_SECONDS: u64 = 300;
 /// Characters of `b=` that tell signatures apart in results (RFC 6008 section 4).
 const SHOWN_CHARACTERS: usize = 8;
-/// Octets of the name of an algorithm that are quoted.
+/// Maximum bytes of an algorithm name quoted in results.
 const ALGORITHM_BYTES_MAX: usize = 32;
 
-/// RFC 6376 section 3.4.
+/// A canonicalization algorithm (RFC 6376 section 3.4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Canonicalization {
     Simple,
     Relaxed,
 }
 
-/// A signature that is worth a lookup.
+/// A well-formed signature whose key can be looked up.
 #[derive(Debug)]
 pub(super) struct Signature {
     pub(super) kind: KeyType,
-    /// Where its key is.
+    /// The DNS name of the key record.
     pub(super) key_name: String,
     /// `i=` names a subdomain of `d=`.
     pub(super) for_subdomain: bool,
@@ -30,16 +30,17 @@ pub(super) struct Signature {
     pub(super) body_form: Canonicalization,
     /// `h=`, in lower case.
     pub(super) fields: String,
-    /// Octets of the canonical body that it covers, if not all.
+    /// Number of canonical body bytes covered (`l=`), or `None` for all.
     pub(super) length: Option<u64>,
     pub(super) body_hash: Vec<u8>,
     pub(super) data: Vec<u8>,
 }
 
-/// What a signature comes to without a key.
+/// The outcome and reason for a signature that is rejected before the key lookup.
 pub(super) type Unusable = (Outcome, &'static str);
 
-/// How a field is named in the results, as far as it can be read, and what it says. `now`: seconds since 1970.
+/// Parses a signature field into its identifying tags, as far as they are readable, and the
+/// signature. `now` is in seconds since the Unix epoch.
 pub(super) fn read(value: &[u8], now: u64) -> (DkimResult, Result<Signature, Unusable>) {
     let value = String::from_utf8_lossy(value);
     let tags = match Tags::parse(&value) {
@@ -62,7 +63,7 @@ pub(super) fn read(value: &[u8], now: u64) -> (DkimResult, Result<Signature, Unu
     (named, signature)
 }
 
-/// Signers use more signs in selectors than domains have.
+/// Normalizes a selector. Signers use characters in selectors that domains do not allow.
 fn selector(written: &str) -> Option<String> {
     let plain = written
         .bytes()

@@ -1,4 +1,4 @@
-//! Lists of tags, in signatures and in key records (RFC 6376 section 3.2).
+//! Parses the tag lists of signatures and key records (RFC 6376 section 3.2).
 
 use std::collections::HashMap;
 
@@ -29,14 +29,15 @@ impl<'a> Tags<'a> {
         self.0.get(name).copied()
     }
 
-    /// Whether a list with colons has this word; `None` without the tag.
+    /// Returns whether the colon-separated tag `name` contains `word`, or `None` if the tag is
+    /// absent.
     pub(super) fn lists(&self, name: &str, word: &str) -> Option<bool> {
         let mut words = self.get(name)?.split(':');
         Some(words.any(|listed| listed.trim_ascii().eq_ignore_ascii_case(word)))
     }
 }
 
-/// Base64 with white space anywhere in it.
+/// Decodes base64, ignoring whitespace.
 pub(super) fn base64(value: &str) -> Option<Vec<u8>> {
     let mut packed = value.as_bytes().to_vec();
     packed.retain(|byte| !byte.is_ascii_whitespace());

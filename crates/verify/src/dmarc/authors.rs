@@ -1,5 +1,5 @@
-//! The domains that a message claims to be from (RFC 7489 section 6.6.1). A From that is malformed or stands twice is no way round
-//! a policy: each domain that a reader may be shown is judged.
+//! Extracts the author domains of a message (RFC 7489 section 6.6.1). Every domain that a mail
+//! client might display is evaluated, so a malformed or repeated From cannot bypass a policy.
 
 use mail::{Host, author};
 
@@ -7,18 +7,18 @@ use super::{DmarcResult, Policy};
 use crate::header::Field;
 use crate::{Outcome, text};
 
-/// Domains in From that are judged, at one tree walk each; mail has one. A message with more is refused where policies are enforced,
-/// for any of the others may have a policy.
+/// Maximum From domains evaluated, at one tree walk each. Normal mail has one. Where policies are
+/// enforced, a message with more is rejected, because an unchecked domain may have a policy.
 pub const AUTHOR_DOMAINS_MAX: usize = 8;
 
-/// What From says.
+/// The domains found in a message's From fields.
 #[derive(Debug, Default)]
 pub(crate) struct AuthorDomains {
-    /// Each once, as lower-case A-labels.
+    /// Distinct domains, as lower-case A-labels.
     pub(crate) domains: Vec<String>,
     too_many: bool,
     fields: usize,
-    /// An address has no valid domain, or readers may differ on which it has.
+    /// Whether an address has an invalid or ambiguous domain.
     unreadable: bool,
 }
 
@@ -33,7 +33,8 @@ impl AuthorDomains {
     }
 
     fn read(&mut self, value: &[u8]) {
-        // The first has the domains of addresses that are not valid, the second all addresses of a malformed mailbox.
+        // Use both parsers: the first finds the domains of invalid addresses, the second every
+        // address in a malformed mailbox.
         let domains = author::domains(value);
         let addresses = author::from_addresses(&[b"From:", value].concat());
         for domain in domains.iter().flatten() {
@@ -49,12 +50,13 @@ impl AuthorDomains {
         for domain in author::domains(joined.as_bytes()).iter().flatten() {
             self.add(domain);
         }
-        // A local part that is merely not valid leaves no doubt about the domain, and people have such addresses.
+        // An invalid local part alone does not make the domain ambiguous, and such addresses exist.
         let in_doubt = addresses.iter().any(Option::is_none)
             && (addresses.len() > domains.len() || has_encoded_local_part(&text));
         if in_doubt || domains.iter().any(Option::is_none) {
             self.unreadable = true;
-            // Nobody knows what a reader makes of this, so all that looks like an address counts, in quotes and comments too.
+            // The displayed address is unpredictable, so include everything that looks like one,
+            // even in quotes and comments.
             for text in [&*text, &joined] {
                 for domain in text.split('@').skip(1).filter_map(leading_domain) {
                     self.add(&domain);
@@ -73,7 +75,8 @@ impl AuthorDomains {
         }
     }
 
-    /// The result for what is wrong with From, beside those for its domains; there is one where it has no domain.
+    /// Returns an extra DMARC result if From itself is invalid. Always returns one if From has no
+    /// domain.
     pub(crate) fn invalid_from_result(&self) -> Option<DmarcResult> {
         let (disposition, reason) = match self.fields {
             _ if self.too_many => {
@@ -97,7 +100,8 @@ impl AuthorDomains {
     }
 }
 
-/// Without comments, and without white space beside dots, both of which may stand within a domain (RFC 5322 section 4.4).
+/// Removes comments, and whitespace next to dots. Both may appear within a domain (RFC 5322 section
+/// 4.4).
 fn dots_joined(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let (mut depth, mut quoted, mut escaped, mut gap) = (0_usize, false, false, false);
@@ -123,7 +127,8 @@ fn dots_joined(text: &str) -> String {
     out
 }
 
-/// Some readers decode it, and show the address that it holds (RFC 2047 section 5 forbids it).
+/// Returns whether a local part has an encoded word. RFC 2047 section 5 forbids this, but some
+/// clients decode it and display the address inside.
 fn has_encoded_local_part(text: &str) -> bool {
     text.rsplit('@').skip(1).any(|before| {
         let local = before.trim_end().rsplit(['<', ' ', '\t']).next();
@@ -131,7 +136,7 @@ fn has_encoded_local_part(text: &str) -> bool {
     })
 }
 
-/// The domain that a text begins with, whatever signs stand around it.
+/// Returns the domain at the start of `text`, ignoring surrounding punctuation.
 fn leading_domain(text: &str) -> Option<String> {
     let mut words = text.split(|c: char| !c.is_alphanumeric() && !matches!(c, '.' | '-' | '_'));
     let word = words.find(|word| !word.is_empty())?;

@@ -6,37 +6,38 @@ use super::{Policy, Record};
 use crate::DEADLINE;
 use crate::tree_walk::{Lookups, TreeWalk};
 
-/// What the DNS has for an author's domain. Each `domain` is without `_dmarc.`.
+/// The result of DMARC policy discovery for an author domain. Each `domain` omits the `_dmarc.`
+/// prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Discovery {
-    /// One record.
+    /// A valid record was found.
     Found {
         /// The author's domain, its organizational domain or its public suffix domain.
         domain: String,
-        /// As it is published.
+        /// The record as published.
         text: String,
-        /// What it says.
+        /// The parsed record.
         record: Record,
-        /// Its `p`, `sp` or `np`, whichever applies to the author's domain.
+        /// The record's `p`, `sp` or `np`, whichever applies to the author's domain.
         policy: Policy,
     },
     /// No record.
     Missing,
-    /// No record, except several at one name, of which none counts.
+    /// No record applies, and one name has several records, which are all ignored.
     Several {
-        /// Who has them.
+        /// The domain with several records.
         domain: String,
     },
-    /// One that does not count.
+    /// The applicable record is invalid.
     Invalid {
-        /// Who has it.
+        /// The domain that publishes the record.
         domain: String,
-        /// As it is published.
+        /// The record as published.
         text: String,
-        /// What is wrong with it.
+        /// Why the record is invalid.
         fault: String,
     },
-    /// No answer; the text says why.
+    /// A lookup failed for the given reason.
     TempFail(String),
 }
 
@@ -47,7 +48,7 @@ pub async fn discover(resolver: &Resolver, domain: &str) -> Discovery {
     Discovery::from_walk(&lookups, &walk).await
 }
 
-/// What [`discover`] would find if `domain` had no record of its own.
+/// Returns what [`discover`] would find if `domain` had no record of its own.
 pub async fn discover_inherited(resolver: &Resolver, domain: &str) -> Discovery {
     let lookups = Lookups::new(resolver, DEADLINE);
     let walk = lookups.walk_parents(domain).await;
@@ -101,7 +102,7 @@ async fn subdomain_policy(lookups: &Lookups, record: &Record, subdomain: &str) -
     match lookups.exists(subdomain).await {
         Some(true) => existing,
         Some(false) => nonexistent,
-        // A failed lookup must never be the cause of a refusal.
+        // A failed lookup must never cause a rejection.
         None => existing.min(nonexistent),
     }
 }

@@ -1,4 +1,5 @@
-//! DMARC (RFC 9989): whether SPF or DKIM proved the domain in From, and what its owner wants done if not.
+//! DMARC (RFC 9989): checks whether SPF or DKIM authenticates the From domain, and which policy
+//! applies if not.
 
 mod authors;
 mod discovery;
@@ -18,25 +19,25 @@ pub(crate) use authors::AuthorDomains;
 pub use discovery::{Discovery, discover, discover_inherited};
 pub use record::Record;
 
-/// What is to be done with mail that fails, the mildest first.
+/// The requested handling of mail that fails DMARC, from least to most strict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Policy {
-    /// Nothing.
+    /// Take no action.
     None,
-    /// It is suspicious.
+    /// Treat the message as suspicious.
     Quarantine,
-    /// It is refused.
+    /// Reject the message.
     Reject,
 }
 
 impl Policy {
-    /// Reads the value of `p`, `sp` or `np`.
+    /// Parses the value of `p`, `sp` or `np`.
     pub fn parse(word: &str) -> Option<Policy> {
         let mut all = [Policy::None, Policy::Quarantine, Policy::Reject].into_iter();
         all.find(|policy| word.eq_ignore_ascii_case(policy.as_str()))
     }
 
-    /// The policy one level below this one.
+    /// Returns the next less strict policy.
     #[must_use]
     pub fn milder(self) -> Policy {
         match self {
@@ -45,7 +46,7 @@ impl Policy {
         }
     }
 
-    /// As it stands in a record.
+    /// Returns the keyword used in a record.
     pub fn as_str(self) -> &'static str {
         match self {
             Policy::None => "none",
@@ -61,23 +62,23 @@ impl fmt::Display for Policy {
     }
 }
 
-/// What DMARC says of one domain in From.
+/// The DMARC result for one From domain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DmarcResult {
     /// The result (RFC 9989 section 5.3).
     pub outcome: Outcome,
     /// The domain; `None` where the result is about the From field itself.
     pub domain: Option<String>,
-    /// What its owner publishes for it.
+    /// The policy published for the domain.
     pub policy: Option<Policy>,
-    /// What that means for this message.
+    /// The policy applied to this message.
     pub disposition: Policy,
     /// The cause of an error.
     pub reason: Option<String>,
 }
 
 impl DmarcResult {
-    /// RFC 9989 section 5.3.
+    /// Evaluates DMARC for one author domain (RFC 9989 section 5.3).
     pub(crate) async fn evaluate(
         author: String,
         found: Discovery,
@@ -116,7 +117,7 @@ impl DmarcResult {
         }
     }
 
-    /// Greater is worse.
+    /// Returns a sort key. Greater is worse.
     pub(crate) fn severity(&self) -> (Policy, u8) {
         let rank = match self.outcome {
             Outcome::Pass => 0,
@@ -144,7 +145,7 @@ async fn authenticate(
         }
     }
     checks.retain(|(outcome, ..)| matches!(outcome, Outcome::Pass | Outcome::TempError));
-    // Passes first, and first among them those that need no lookup.
+    // Try passes first, starting with those that need no lookup.
     checks.sort_by_key(|(outcome, domain, _)| (*outcome != Outcome::Pass, *domain != author));
     let mut result = Outcome::Fail;
     for (outcome, domain, mode) in checks {
@@ -157,7 +158,8 @@ async fn authenticate(
     result
 }
 
-/// What a failing message gets. `t` and `pct` together lower the policy by one level, not two.
+/// Returns the disposition of a failing message. `t` and `pct` together lower the policy by one
+/// level, not two.
 fn effective_policy(policy: Policy, record: &Record) -> Policy {
     if record.testing || rand::rng().random_range(0..100_u8) >= record.percent {
         policy.milder()

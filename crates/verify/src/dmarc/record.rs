@@ -4,14 +4,14 @@ use super::{Alignment, Policy};
 use crate::text;
 use crate::tree_walk::{is_record, psd, tags};
 
-/// What a domain's owner asks of receivers.
+/// A parsed DMARC record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// For mail of the domain that fails (`p=`).
+    /// The policy for the domain itself (`p=`).
     pub policy: Policy,
-    /// For its subdomains, where it is another one (`sp=`).
+    /// The policy for subdomains, if given (`sp=`).
     pub subdomain_policy: Option<Policy>,
-    /// For subdomains that do not exist, where it is yet another one (`np=`).
+    /// The policy for nonexistent subdomains, if given (`np=`).
     pub nonexistent_policy: Option<Policy>,
     /// The owner is testing, and wants the next milder policy applied (`t=y`).
     pub testing: bool,
@@ -20,21 +20,21 @@ pub struct Record {
     /// The share of failing messages that get the policy; the others get the next milder one
     /// (`pct=`). RFC 9989 dropped this tag of RFC 7489, but domains still rely on it.
     pub percent: u8,
-    /// `adkim=`.
+    /// The DKIM alignment mode (`adkim=`).
     pub dkim: Alignment,
-    /// `aspf=`.
+    /// The SPF alignment mode (`aspf=`).
     pub spf: Alignment,
     /// Where aggregate reports go (`rua=`).
     pub rua: Vec<String>,
-    /// A mistake that receivers pass over, and what they do instead.
+    /// A non-fatal error in the record, and the default that receivers use instead.
     pub fault: Option<String>,
 }
 
 impl Record {
-    /// Reads a TXT record. Unknown tags mean nothing, and faulty ones have their defaults.
+    /// Parses a TXT record. Unknown tags are ignored, and invalid ones take their defaults.
     ///
     /// # Errors
-    /// The text says why receivers do not apply it.
+    /// Returns the reason if receivers would ignore the whole record.
     pub fn parse(text: &[u8]) -> Result<Record, String> {
         if !is_record(text) {
             return Err("it does not begin with v=DMARC1".into());

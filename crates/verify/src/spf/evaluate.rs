@@ -13,27 +13,27 @@ use super::{LOOKUPS_MAX, MX_RECORDS_MAX, SpfError, SpfResult, VOID_LOOKUPS_MAX, 
 use crate::iprev::{NAMES_MAX, addresses};
 use crate::{Outcome, text};
 
-/// Octets of a faulty term that are quoted: enough to find it in its record.
+/// Maximum bytes of an invalid term quoted in an error; enough to find it in the record.
 const TERM_BYTES_MAX: usize = 80;
 
-/// The result, and the term that gave it.
+/// An SPF result and the term that produced it.
 type Decision = (Outcome, Option<String>);
 
-/// One evaluation, through all records that it leads to.
+/// The state of one SPF evaluation, across all included and redirected records.
 pub(super) struct Evaluation<'a> {
     resolver: &'a Resolver,
     client: IpAddr,
     helo: &'a str,
-    /// The client's confirmed names, once they were asked for.
+    /// The client's forward-confirmed names, once looked up.
     names: Option<Vec<String>>,
-    /// How long they are waited for.
+    /// Timeout for looking up the client's names.
     names_limit: Duration,
-    /// The identity, and what is counted on the way.
+    /// The identity being checked, and the lookup counters.
     pub(super) spf: SpfResult,
 }
 
 impl<'a> Evaluation<'a> {
-    /// One that is given `limit` in all.
+    /// Creates an evaluation with a total time budget of `limit`.
     pub(super) fn new(
         resolver: &'a Resolver,
         client: IpAddr,
@@ -46,13 +46,14 @@ impl<'a> Evaluation<'a> {
             client,
             helo,
             names: None,
-            // The client's own name servers must not use up the time: temperror would get a forger round a DMARC policy.
+            // The client's name servers must not use up the budget, or a forger could force a
+            // temperror and bypass DMARC.
             names_limit: limit / 2,
             spf,
         }
     }
 
-    /// It calls itself, once for each counted lookup at most.
+    /// Evaluates the record of `domain`. Recurses at most once per counted lookup.
     pub(super) fn check_host<'b>(
         &'b mut self,
         domain: &'b str,
@@ -79,7 +80,7 @@ impl<'a> Evaluation<'a> {
         })
     }
 
-    /// RFC 7208 sections 4.4 and 4.5.
+    /// Fetches the SPF record of `domain` (RFC 7208 sections 4.4 and 4.5).
     async fn record(&self, domain: &str) -> Result<Option<String>, SpfError> {
         let Some(name) = query(domain) else {
             return Ok(None);
@@ -95,7 +96,7 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    /// The decision of another domain, which must have a record.
+    /// Evaluates the target of an `include` or `redirect`, which must have a record.
     async fn evaluate_target(
         &mut self,
         target: &DomainSpec<'_>,
@@ -109,7 +110,7 @@ impl<'a> Evaluation<'a> {
         }
     }
 
-    /// RFC 7208 section 5.
+    /// Returns whether a mechanism matches the client (RFC 7208 section 5).
     async fn matches(&mut self, mechanism: &Mechanism<'_>, domain: &str) -> Result<bool, SpfError> {
         let (resolver, client) = (self.resolver, self.client);
         Ok(match mechanism {
@@ -149,8 +150,8 @@ impl<'a> Evaluation<'a> {
         })
     }
 
-    /// RFC 7208 section 5.4. A host without an address of the client's family is no void lookup: that would fail every IPv6 client
-    /// at a domain with three IPv4 hosts.
+    /// RFC 7208 section 5.4. A host without an address of the client's family is no void lookup:
+    /// that would fail every IPv6 client at a domain with three IPv4 hosts.
     async fn is_mx(&mut self, domain: String, prefixes: Prefixes) -> Result<bool, SpfError> {
         let (resolver, client) = (self.resolver, self.client);
         let Some(name) = query(&domain) else {
@@ -174,14 +175,14 @@ impl<'a> Evaluation<'a> {
                     return Ok(true);
                 }
                 Ok(_) => {}
-                // The order of the records must not decide.
+                // Keep going, so that the result does not depend on record order.
                 Err(problem) => unmatched = Err(problem),
             }
         }
         unmatched
     }
 
-    /// The name that a term asks about; this counts its lookup.
+    /// Expands a term's target domain, and counts the term toward the lookup limit.
     async fn target(
         &mut self,
         target: Option<&DomainSpec<'_>>,
@@ -209,8 +210,9 @@ impl<'a> Evaluation<'a> {
         }))
     }
 
-    /// RFC 7208 section 5.5: what cannot be looked up is no name of the client. The client's network publishes these, not the
-    /// domain, so their absence does not count against its record.
+    /// Returns the client's forward-confirmed names, skipping failed lookups (RFC 7208 section
+    /// 5.5). Missing names are not void lookups, because the client's network publishes them, not
+    /// the domain.
     async fn names(&mut self) -> &[String] {
         if self.names.is_none() {
             let (resolver, client) = (self.resolver, self.client);
@@ -230,7 +232,7 @@ impl<'a> Evaluation<'a> {
         self.names.as_deref().unwrap_or_default()
     }
 
-    /// The records that a term found; none is a void lookup.
+    /// Returns the records of an answer, counting an empty one as a void lookup.
     fn count_void_lookup<T>(&mut self, answer: Answer<T>) -> Result<Vec<T>, SpfError> {
         let records = records_or_error(answer)?;
         self.spf.void_lookups += u32::from(records.is_empty());
@@ -249,7 +251,7 @@ fn records_or_error<T>(answer: Answer<T>) -> Result<Vec<T>, SpfError> {
     }
 }
 
-/// A name as the resolver takes it, to which a backslash means something; `None` where it can be none.
+/// Escapes backslashes in `name` for the resolver. Returns `None` if the name is invalid.
 fn query(name: &str) -> Option<String> {
     text::is_name(name).then(|| name.replace('\\', "\\\\"))
 }

@@ -1,4 +1,4 @@
-//! Domains with macros in them (RFC 7208 section 7).
+//! SPF macro parsing and expansion (RFC 7208 section 7).
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -10,12 +10,12 @@ const DOMAIN_LETTERS: &str = "slodiphv";
 const ALL_LETTERS: &str = "slodiphvcrt";
 const DELIMITERS: &str = ".-+,/_=";
 
-/// What the macros stand for.
+/// The values that macros expand to.
 #[derive(Debug)]
 pub(super) struct MacroValues<'a> {
     /// `local@domain`.
     pub(super) sender: &'a str,
-    /// Whose record is being evaluated.
+    /// The domain whose record is being evaluated.
     pub(super) domain: &'a str,
     pub(super) client: IpAddr,
     pub(super) helo: &'a str,
@@ -23,7 +23,7 @@ pub(super) struct MacroValues<'a> {
     pub(super) name: Option<&'a str>,
 }
 
-/// A domain as a record writes it.
+/// A `domain-spec`: a domain that may contain macros.
 #[derive(Debug)]
 pub(super) struct DomainSpec<'a>(Vec<Piece<'a>>);
 
@@ -38,19 +38,20 @@ enum Piece<'a> {
 #[derive(Debug)]
 struct Macro<'a> {
     letter: char,
-    /// Parts that are kept, from the right.
+    /// Number of rightmost parts to keep.
     keep: usize,
     reverse: bool,
     delimiters: &'a str,
 }
 
-/// Whether this may be the value of an unknown modifier.
+/// Returns whether `text` is a valid `macro-string`, as the value of an unknown modifier must be.
 pub(super) fn is_macro_string(text: &str) -> bool {
     pieces(text, ALL_LETTERS).is_some()
 }
 
 impl<'a> DomainSpec<'a> {
-    /// It ends in a macro or in a top-level label (RFC 7208 section 7.1).
+    /// Parses a `domain-spec`, which must end in a macro or a top-level label (RFC 7208 section
+    /// 7.1).
     pub(super) fn parse(text: &'a str) -> Option<DomainSpec<'a>> {
         let pieces = pieces(text, DOMAIN_LETTERS)?;
         if let Piece::Literal(end) = pieces.last()? {
@@ -72,10 +73,11 @@ impl<'a> DomainSpec<'a> {
         self.0.iter().any(is_p)
     }
 
-    /// The name, in lower case and without final dot. It need not be a valid one.
+    /// Expands the macros to a lower-case name without a trailing dot. The result may be invalid.
     pub(super) fn expand(&self, values: &MacroValues<'_>) -> String {
         let mut name = String::new();
-        // From the right, and no further than counts: a record can have thousands of macros.
+        // Expand from the right and stop at the length limit, because a record can have thousands
+        // of macros.
         for piece in self.0.iter().rev() {
             match piece {
                 Piece::Literal(text) => name.insert_str(0, text),
@@ -87,7 +89,7 @@ impl<'a> DomainSpec<'a> {
             }
         }
         let mut name = name.strip_suffix('.').unwrap_or(&name);
-        // RFC 7208 section 7.3: labels go from the left until it fits.
+        // RFC 7208 section 7.3: drop labels from the left until the name fits.
         while name.len() > NAME_BYTES_MAX {
             name = name.split_once('.').map_or("", |(_, rest)| rest);
         }
@@ -121,7 +123,7 @@ fn pieces<'a>(mut text: &'a str, letters: &str) -> Option<Vec<Piece<'a>>> {
 }
 
 impl<'a> Macro<'a> {
-    /// What stands between the braces.
+    /// Parses the text between the braces.
     fn parse(inner: &'a str, letters: &str) -> Option<Macro<'a>> {
         let letter = inner.chars().next();
         let letter = letter.filter(|letter| letters.contains(letter.to_ascii_lowercase()))?;
@@ -163,7 +165,7 @@ impl<'a> Macro<'a> {
         if self.letter.is_ascii_lowercase() {
             return text;
         }
-        // A capital letter asks for the escapes of a URL.
+        // An upper-case letter requests URL escaping.
         let escaped = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
             true => char::from(byte).to_string(),
             false => format!("%{byte:02X}"),

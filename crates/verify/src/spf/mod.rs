@@ -1,6 +1,6 @@
-//! SPF (RFC 7208): whether a domain lets a client send its mail.
-//!
-//! `exp=` is checked for its syntax and not looked up: its text is for refusals, and SPF alone refuses nobody here.
+//! SPF (RFC 7208): checks whether a domain authorizes a client to send its mail. \n`exp=` is
+//! checked for syntax but never looked up. Its text is meant for rejections, and SPF alone never
+//! rejects mail here.
 
 mod evaluate;
 mod macros;
@@ -14,29 +14,29 @@ use dns::Resolver;
 use crate::{DEADLINE, Outcome, text, timeout_reason};
 use evaluate::Evaluation;
 
-/// Terms that ask the DNS, in one evaluation (RFC 7208 section 4.6.4).
+/// Maximum DNS-querying terms per evaluation (RFC 7208 section 4.6.4).
 pub const LOOKUPS_MAX: u32 = 10;
-/// Those of them that may find nothing (same section).
+/// Maximum lookups per evaluation that return no records (RFC 7208 section 4.6.4).
 pub const VOID_LOOKUPS_MAX: u32 = 2;
-/// MX records that one `mx` mechanism may find (same section).
+/// Maximum MX records per `mx` mechanism (RFC 7208 section 4.6.4).
 pub const MX_RECORDS_MAX: usize = 10;
 
-/// What SPF says of one identity.
+/// The SPF result for one identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SpfResult {
     /// The result (RFC 7208 section 2.6).
     pub outcome: Outcome,
-    /// The domain that was asked: lower-case A-labels, or as it was given where it is no domain.
+    /// The checked domain as lower-case A-labels, or verbatim if it is invalid.
     pub domain: String,
     /// The identity, as `local@domain`.
     pub sender: String,
     /// The domain's own record.
     pub record: Option<String>,
-    /// The mechanism that decided, as written: one of that record, or of the one that it redirects to.
+    /// The matching mechanism as written, from the domain's record or a redirect target.
     pub matched: Option<String>,
-    /// Terms that asked the DNS until the decision.
+    /// Number of DNS-querying terms evaluated.
     pub lookups: u32,
-    /// Those of them that found nothing.
+    /// Number of lookups that returned no records.
     pub void_lookups: u32,
     /// The cause of a temperror or permerror.
     pub problem: Option<SpfError>,
@@ -45,19 +45,19 @@ pub struct SpfResult {
 /// Why an evaluation ended in an error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SpfError {
-    /// No answer, or no address to ask about: the only temporary one.
+    /// A lookup failed, or the client address is unknown. The only temporary error.
     #[error("{0}")]
     Dns(String),
-    /// RFC 7208 section 4.5.
+    /// The domain has more than one SPF record (RFC 7208 section 4.5).
     #[error("{domain} has more than one SPF record")]
     SeveralRecords {
-        /// Who has them.
+        /// The domain with several records.
         domain: String,
     },
-    /// RFC 7208 section 4.6.
+    /// The record has a syntax error (RFC 7208 section 4.6).
     #[error("the SPF record of {domain} has a term that is not valid: {term}")]
     Syntax {
-        /// Whose record it is.
+        /// The domain that publishes the record.
         domain: String,
         /// The term, in printable ASCII.
         term: String,
@@ -71,7 +71,7 @@ pub enum SpfError {
     /// See [`MX_RECORDS_MAX`].
     #[error("{domain} has more than {MX_RECORDS_MAX} MX records, too many for SPF")]
     TooManyMx {
-        /// Who has them.
+        /// The domain with too many MX records.
         domain: String,
     },
     /// The target of `include` or `redirect` has no record (RFC 7208 sections 5.2 and 6.1).
@@ -83,7 +83,7 @@ pub enum SpfError {
 }
 
 impl SpfResult {
-    /// Before anything is known of `local@domain`, or of `domain`.
+    /// Creates an unevaluated result for `local@domain` or a bare domain.
     pub(crate) fn for_sender(sender: &str) -> SpfResult {
         let (local, domain) = sender.rsplit_once('@').unwrap_or(("", sender));
         SpfResult::from_parts(local, domain)

@@ -1,11 +1,12 @@
-//! The syntax of an SPF record (RFC 7208 section 12). A mistake anywhere spoils all of it (section 4.6).
+//! Parses SPF records (RFC 7208 section 12). Any syntax error invalidates the whole record (section
+//! 4.6).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use super::macros::{self, DomainSpec};
 use crate::{Outcome, text};
 
-/// What a record says.
+/// A parsed SPF record.
 #[derive(Debug, Default)]
 pub(super) struct Record<'a> {
     pub(super) directives: Vec<Directive<'a>>,
@@ -20,7 +21,7 @@ pub(super) struct Directive<'a> {
     pub(super) mechanism: Mechanism<'a>,
 }
 
-/// Without a domain, the one of the record is meant.
+/// An SPF mechanism. An omitted domain means the record's own.
 #[derive(Debug)]
 pub(super) enum Mechanism<'a> {
     All,
@@ -32,7 +33,7 @@ pub(super) enum Mechanism<'a> {
     Exists(DomainSpec<'a>),
 }
 
-/// How many leading bits of two addresses must agree, for each family.
+/// CIDR prefix lengths for IPv4 and IPv6.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Prefixes {
     v4: u32,
@@ -54,7 +55,7 @@ impl Prefixes {
 }
 
 impl<'a> Record<'a> {
-    /// Reads a text that begins with the version; the error is the first term that is not valid.
+    /// Parses a record that starts with the version. The error is the first invalid term.
     pub(super) fn parse(text: &'a str) -> Result<Record<'a>, &'a str> {
         let mut record = Record::default();
         let mut explanation = None;
@@ -72,7 +73,7 @@ impl<'a> Record<'a> {
                 _ if macros::is_macro_string(value) => continue,
                 _ => return Err(term),
             };
-            // RFC 7208 section 6: each of the two at most once.
+            // RFC 7208 section 6: `redirect` and `exp` may each appear only once.
             if known
                 .replace(DomainSpec::parse(value).ok_or(term)?)
                 .is_some()
@@ -84,13 +85,13 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Of a modifier.
+/// Returns whether `name` is a valid modifier name.
 fn is_name(name: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     name.starts_with(|c: char| c.is_ascii_alphabetic()) && name.chars().all(allowed)
 }
 
-/// Of a term in ASCII.
+/// Parses an ASCII term as a directive.
 fn directive(term: &str) -> Option<Directive<'_>> {
     let (outcome, rest) = match term.split_at_checked(1)? {
         ("+", rest) => (Outcome::Pass, rest),
@@ -130,7 +131,7 @@ fn directive(term: &str) -> Option<Directive<'_>> {
     })
 }
 
-/// Nothing, or a colon and a domain; the outer `None` is a mistake.
+/// Parses an optional `:domain` suffix. The outer `None` is a syntax error.
 fn target(text: &str) -> Option<Option<DomainSpec<'_>>> {
     match text {
         "" => Some(None),
@@ -138,7 +139,7 @@ fn target(text: &str) -> Option<Option<DomainSpec<'_>>> {
     }
 }
 
-/// Takes a prefix length from the end of a text; without one all `bits` count.
+/// Splits a CIDR prefix length off the end of `text`. The default is `bits`.
 fn prefix<'a>(text: &'a str, sign: &str, bits: u32) -> Option<(&'a str, u32)> {
     let written = text.rsplit_once(sign);
     let written = written.and_then(|(rest, digits)| Some((rest, digits, text::number(digits)?)));

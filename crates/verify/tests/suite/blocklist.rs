@@ -1,4 +1,4 @@
-//! Block lists that work, and those that must not be believed.
+//! Tests for healthy and malfunctioning DNS block lists.
 
 use std::net::Ipv4Addr;
 
@@ -9,7 +9,7 @@ use crate::support::{OWN, ip};
 
 const CONTROL: (&str, &str) = ("127.0.0.2", "127.0.0.2");
 
-/// What a list with these entries (address, answer or `silence`) says of a client.
+/// Checks `client` against a list of (address, answer or `silence`) entries.
 async fn check(entries: &[(&str, &str)], answers: &[Ipv4Addr], client: &str) -> Listing {
     let mut zone = Scripted::new();
     for (address, answer) in entries {
@@ -38,7 +38,7 @@ async fn healthy_list_reports_matching_return_codes() {
     assert_eq!(check(&entries, &[], "192.0.2.2").await, Listing::NotListed);
     let other = [Ipv4Addr::new(127, 0, 0, 3)];
     assert_eq!(check(&entries, &other, OWN).await, Listing::NotListed);
-    // Without the control for IPv6, such an entry is a wildcard of IPv4 that happens to match.
+    // Without the IPv6 test entry, such a match is an accidental hit on an IPv4 wildcard.
     assert_eq!(
         check(&entries, &[], "2001:db8::1").await,
         Listing::NotListed

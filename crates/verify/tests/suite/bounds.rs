@@ -1,4 +1,4 @@
-//! Messages and records that are made to cost much, or to break a parser.
+//! Tests with messages and records crafted to be expensive or to break a parser.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use verify::dkim::SIGNATURES_MAX;
 use crate::field::assert_well_formed;
 use crate::support::{Fixture, MESSAGE, OWN, SHOP, Signing, feed, ip, outcomes, rsa_record};
 
-/// Far above what these take on a busy machine; work that grows with the square of their size takes longer.
+/// Generous for a busy machine, but exceeded by quadratic work.
 const TIME_LIMIT: Duration = Duration::from_secs(3);
 
 #[tokio::test]
@@ -111,7 +111,7 @@ async fn the_longest_field_is_within_its_limit() {
     assert_well_formed(&results);
 }
 
-/// Some octets replaced, dropped or added.
+/// Returns `text` with a few bytes randomly replaced, removed or inserted.
 fn damaged(text: &str, random: &mut SmallRng) -> Vec<u8> {
     const SIGNS: &[u8] = b" \t\r\n;=:/%{}()\"\\<>@.,-019r\0\xc3\xbc\xff";
     let mut bytes = text.as_bytes().to_vec();
@@ -170,6 +170,6 @@ async fn damaged_messages_and_records_give_results() {
                 || id.windows(2).any(|two| two == b"=?")
         );
     }
-    // The damage reaches beyond the first check.
+    // The mutations must reach beyond the first check.
     assert!(seen.len() >= 8, "{seen:?}");
 }

@@ -1,4 +1,5 @@
-//! Signatures: the examples of the standards, and what lists and forwarders do to mail that another library signed.
+//! DKIM tests with the RFC examples, and with independently signed mail as modified by lists and
+//! forwarders.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -18,7 +19,8 @@ const RSA_OF_8463: &str = "v=DKIM1; k=rsa; p=MIGfMA0GCSqGSIb3DQEBAQUAA4GNADCBiQK
 /// RFC 6376 appendix C.
 const RSA_OF_6376: &str = "v=DKIM1; p=MIGfMA0GCSqGSIb3DQEBAQUAA4GNADCBiQKBgQDwIRP/UC3SBsEmGqZ9ZJW3/DkMoGeLnQg1fWn7/zYtIxN2SnFCjxOCKG9v3b4jYfcTNh5ijSsq631uBItLa7od+v/RtdC2UzJ1lWT947qR+Rcac2gbto/NMqJ0fzfVjH4OuKhitdY9tf6mcwGjaNBcWToIMmPSPDdQPNUYckcQ2QIDAQAB";
 
-/// The message with its body in the relaxed form. The signer counts `l=` in the body as it is given, so it is given this one.
+/// Returns the message with a relaxed-canonical body, because the signer computes `l=` from the
+/// body as given.
 fn tidy() -> String {
     MESSAGE.replace("is  on", "is on").replace("way. ", "way.")
 }
@@ -140,7 +142,8 @@ async fn any_body_verifies_at_any_chunk_size() {
         let end = if round > 0 { "\r\n" } else { "" };
         let mut message = format!("From: a@shop.example\r\n\r\n{body}{end}");
         let fields = [Simple, Relaxed].map(|form| {
-            // Blank lines at the end are nothing in the relaxed form (RFC 6376 section 3.4.4); the signer drops only empty ones.
+            // Relaxed canonicalization drops trailing whitespace-only lines (RFC 6376 section
+            // 3.4.4), but the signer drops only empty ones.
             let given = match form {
                 Relaxed => format!("From: a@shop.example\r\n\r\n{}", body.trim_end()),
                 Simple => message.clone(),

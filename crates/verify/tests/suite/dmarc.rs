@@ -1,4 +1,4 @@
-//! Alignment, the search for a policy, and what trouble with name servers leads to.
+//! DMARC tests: alignment, policy discovery and DNS failures.
 
 use std::time::{Duration, Instant};
 
@@ -240,7 +240,7 @@ async fn a_silent_name_server_costs_one_deadline() {
     let start = Instant::now();
     let begun = verifier.begin(ip(OWN), "mx.shop.example", None);
     let results = feed(begun, message.as_bytes(), usize::MAX).await;
-    // One after another, the thirteen lookups would take thirteen.
+    // Run sequentially, the thirteen lookups would take thirteen deadlines.
     assert!((deadline..8 * deadline).contains(&start.elapsed()));
     let others = [
         results.iprev.outcome,
@@ -274,7 +274,7 @@ async fn length_tag_cannot_be_used_to_replace_content() {
 async fn reverse_dns_timeout_does_not_bypass_policy() {
     let server = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let resolver = Resolver::with_name_servers(&[server.local_addr().unwrap()]).unwrap();
-    // It answers every question for TXT with both records, and no other question.
+    // This server answers every TXT query with both records, and ignores all other queries.
     tokio::spawn(async move {
         let mut packet = [0; 512];
         while let Ok((length, client)) = server.recv_from(&mut packet).await {

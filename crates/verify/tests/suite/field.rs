@@ -1,10 +1,10 @@
-//! Our Authentication-Results field, and foreign ones.
+//! Tests for writing `Authentication-Results` and detecting forged ones.
 
 use verify::{FIELD_BYTES_MAX, Results, claims_authserv_id};
 
 use crate::support::{Fixture, MESSAGE, OWN, SHOP, feed, ip};
 
-/// What holds for our field whatever the sender wrote.
+/// Asserts that the generated field is well-formed, whatever the sender supplied.
 pub fn assert_well_formed(results: &Results) {
     let field = results.field("mx.example");
     assert!(field.len() < FIELD_BYTES_MAX);

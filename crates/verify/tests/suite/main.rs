@@ -1,4 +1,5 @@
-//! Verification against public suites, the examples of the standards, and mail that another library signed.
+//! Verification against public suites, the examples of the standards, and mail that another library
+//! signed.
 
 mod blocklist;
 mod bounds;

@@ -1,4 +1,4 @@
-//! SPF and reverse names.
+//! Tests for SPF and reverse DNS.
 
 use dns::{AddressAnswer, Answer, Resolver, Scripted};
 use verify::spf::{self, SpfError};
@@ -40,7 +40,7 @@ async fn check_suite(suite: &str) -> usize {
     count
 }
 
-/// The suite tries most macros in explanations only, which are not looked up.
+/// The public suite tests most macros only in explanations, which are never looked up here.
 #[tokio::test]
 async fn macros_expand_as_in_the_examples_of_the_standard() {
     let v6 = "1.0.b.c.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.8.b.d.0.1.0.0.2.ip6";

@@ -17,7 +17,7 @@ pub struct Case {
     pub helo: String,
     /// Empty for the null sender.
     pub mail_from: String,
-    /// Each of them is right.
+    /// The acceptable results.
     pub results: Vec<String>,
 }
 
@@ -47,7 +47,7 @@ fn text(value: &Value) -> String {
     text.unwrap_or_else(|| panic!("no text: {value}")).into()
 }
 
-/// One, or a list.
+/// Reads a single string or a list of strings.
 fn texts(value: &Value) -> Vec<String> {
     match value.as_array() {
         Some(all) => all.iter().map(text).collect(),
@@ -59,7 +59,8 @@ fn publish(zone: &Scripted, name: &str, records: &[Value]) {
     let of = |kind: &'static str| records.iter().filter_map(move |record| record.get(kind));
     let failing = records.iter().any(|record| *record == "TIMEOUT");
     zone.set_failing(name, failing);
-    // The suite's rule: records of type SPF stand for TXT records too, unless the name has some of its own, or says NONE.
+    // The suite's rule: records of type SPF stand for TXT records too, unless the name has some of
+    // its own, or says NONE.
     let kind = if of("TXT").count() > 0 { "TXT" } else { "SPF" };
     let bytes = |value: &Value| texts(value).concat().chars().map(|c| c as u8).collect();
     let txt = of(kind).filter(|value| **value != "NONE").map(bytes);
@@ -88,7 +89,7 @@ fn publish(zone: &Scripted, name: &str, records: &[Value]) {
     }
 }
 
-/// Of a name in the reverse tree.
+/// Parses the address from a reverse DNS name.
 fn address(name: &str) -> IpAddr {
     let labels: Vec<&str> = name.split('.').rev().skip(2).collect();
     match labels.len() {

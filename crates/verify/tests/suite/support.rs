@@ -1,4 +1,4 @@
-//! A domain that signs its mail with another library, and a receiver of that mail.
+//! Test fixtures: a domain that signs with an independent library, and a verifier for its mail.
 
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
@@ -15,10 +15,10 @@ use mail_auth::dkim::{Canonicalization, DkimSigner};
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use verify::{Outcome, Results, Verification, Verifier};
 
-/// The address that shop.example sends from, and any other.
+/// The authorized address of `shop.example`, and an unrelated one.
 pub const OWN: &str = "192.0.2.1";
 pub const OTHER: &str = "198.51.100.7";
-/// Seconds since 1970 at which mail is verified.
+/// The verification time, in seconds since the Unix epoch.
 pub const NOW: u64 = 1_800_000_000;
 
 pub const MESSAGE: &str = "From: Shop <news@shop.example>\r\nTo: ann@home.example\r\nSubject: Your order\r\n\
@@ -77,7 +77,7 @@ pub const SHOP: Signing<'_> = Signing {
 };
 
 impl Signing<'_> {
-    /// The field alone.
+    /// Returns only the DKIM-Signature field for `message`.
     pub fn field(self, message: &str) -> String {
         match self.selector {
             "rsa" => self.with_key(rsa(), message),
@@ -101,7 +101,7 @@ impl Signing<'_> {
     }
 }
 
-/// A DNS in which shop.example wants forgeries refused, and a verifier that asks it.
+/// A scripted DNS in which `shop.example` publishes `p=reject`, and a verifier that uses it.
 pub struct Fixture {
     pub zone: Arc<Scripted>,
     pub verifier: Verifier,
@@ -145,13 +145,14 @@ impl Fixture {
         feed(begun, message.as_bytes(), usize::MAX).await
     }
 
-    /// As a list passes it on: SPF passes, and not for the author.
+    /// Verifies `message` as forwarded by a mailing list: SPF passes, but is not aligned with the
+    /// author.
     pub async fn forwarded(&self, message: &str) -> Results {
         self.receive(OTHER, "owner@list.example", message).await
     }
 }
 
-/// The body goes in pieces of so many octets.
+/// Runs a verification, feeding the body in chunks of `piece` bytes.
 pub async fn feed(mut verification: Verification, message: &[u8], piece: usize) -> Results {
     let end = message.windows(4).position(|four| four == b"\r\n\r\n");
     let (header, body) = message.split_at(end.map_or(message.len(), |end| end + 4));

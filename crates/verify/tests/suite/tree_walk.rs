@@ -43,7 +43,7 @@ fn message(author: &str) -> String {
     format!("From: a@{author}\r\n\r\nHello\r\n")
 }
 
-/// For mail from `author` that passes SPF for `sender`.
+/// Returns the DMARC verdict for mail from `author` that passes SPF for `sender`.
 async fn verdict(world: &Fixture, author: &str, sender: &str) -> Verdict {
     world.publish(sender, &["v=spf1 +all"]);
     let (sender, message) = (format!("a@{sender}"), message(author));
@@ -188,7 +188,7 @@ async fn random_trees_give_the_results_of_mail_auth() {
     fn pick<'a>(random: &mut SmallRng, all: &[&'a str]) -> &'a str {
         all[random.random_range(0..all.len())]
     }
-    // mail-auth needs a name server. This one is a socket of the test, and is never asked.
+    // mail-auth requires a name server. This local socket is never queried.
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut server = NameServerConfig::udp(Ipv4Addr::LOCALHOST.into());
     server.connections[0].port = socket.local_addr().unwrap().port();

@@ -91,7 +91,7 @@ impl DiskFile for SimFile {
     }
 
     fn drop_cache(&self) -> io::Result<()> {
-        // No operation that could be interrupted: nothing changes on the device.
+        // Not counted as an interruptible operation, because the device is not modified.
         self.disk.lock().files[self.inode].drop_cache();
         Ok(())
     }

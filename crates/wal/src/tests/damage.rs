@@ -1,4 +1,4 @@
-//! Damage that is told from a torn tail.
+//! Tests that corruption is distinguished from a torn tail.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,7 +6,8 @@ use std::sync::Arc;
 use super::super::{Log, OpenError, ReadError, SimDisk, WriteError};
 use super::{entry, open, small, task, voted};
 
-/// Two batches, a mark, a restart: every bit of them that is turned over is noticed, and nothing is dropped silently.
+/// Writes two batches and a durability marker, then restarts. Every flipped bit is detected and
+/// nothing is silently dropped.
 #[test]
 fn bit_flip_in_acknowledged_data_is_corruption() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
@@ -53,9 +54,9 @@ fn unconfirmed_last_batch_is_a_torn_tail() -> Result<(), Box<dyn std::error::Err
     Ok(())
 }
 
-/// Found by the simulation (profile disk, seed 100435). Of a new segment's first write the header came to the disk, its batch did
-/// not. After the restart the segment is begun again, and now of that write the batch comes and the header does not: the batch must
-/// not vouch for more than there was.
+/// A new segment's first write persists the header but not the batch. After a restart the segment
+/// is started again, and this time only the batch persists. That batch must not claim more durable
+/// data than existed. (Simulation profile disk, seed 100435.)
 #[test]
 fn restarted_segment_does_not_mark_torn_tail_durable() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
@@ -125,7 +126,8 @@ fn after_a_failed_sync_the_writer_never_writes_again() {
     assert!(open(&disk).2.groups.is_empty());
 }
 
-/// rabbit#12366, restate#2415: a replica that lost its disk must not come back as if it had never promised anything.
+/// rabbit#12366, restate#2415: a replica that lost its disk must not come back as if it had never
+/// promised anything.
 #[test]
 fn trap_14_initialized_log_differs_from_lost_log() {
     let disk = SimDisk::new(4 << 20, 1);
@@ -140,9 +142,10 @@ fn trap_14_initialized_log_differs_from_lost_log() {
     assert_eq!(open(&disk).2.segments, 0);
 }
 
-/// cockroach#37102, fsyncgate: a sync fails once, the next one succeeds, the data is gone. Whichever sync fails, of a file
-/// or of the directory, in the writer or in what prepares segments: the writer says so and never writes again, and a start
-/// finds exactly what was acknowledged before, whether the machine went down or the process.
+/// cockroach#37102, fsyncgate: one sync fails, the next succeeds, and the data is lost. After any
+/// failed file or directory sync, in the writer or in spare preparation, the writer must return an
+/// error and never write again. Recovery must find exactly the acknowledged data, after either a
+/// power failure or a process crash.
 #[test]
 fn trap_10_nothing_is_acknowledged_after_failed_sync() {
     let mut failures = 0;
@@ -166,7 +169,7 @@ fn trap_10_nothing_is_acknowledged_after_failed_sync() {
                 }
                 writer.segments().maintain();
             }
-            // What failed beside the writer is told by its next word at the latest.
+            // A background failure is reported by the writer's next call at the latest.
             stopped |= writer.mark_durable().is_err();
             assert_eq!(stopped, disk.sync_failed(), "sync {failing}");
             failures += u64::from(stopped);
@@ -179,7 +182,7 @@ fn trap_10_nothing_is_acknowledged_after_failed_sync() {
                 .groups
                 .get(&1)
                 .map_or(&[][..], |group| &group.entries[..]);
-            // One more may be there whole: the one that was being written.
+            // The entry in flight may also have been written completely.
             let there = entries.len() as u64;
             assert!(
                 there == acknowledged || there == acknowledged + 1,

@@ -1,7 +1,7 @@
-//! One byte of the log is not what was written (nats#7549, nats#7556, nats#4410, rabbit#4251: half the acknowledged data
-//! gone, a snapshot deleted, a node that cannot start). Whatever the byte: all comes back, or the body is named and comes
-//! from another replica, or the log stays closed with a text. Nothing acknowledged is missing silently, no file is
-//! touched when the log stays closed.
+//! Single-byte corruption tests (nats#7549, nats#7556, nats#4410, rabbit#4251: lost acknowledged
+//! data, a deleted snapshot, a node that cannot start). For any byte, either everything is
+//! recovered, or the corrupt body is reported for repair from another replica, or opening fails
+//! with an error and modifies no file. Acknowledged data is never lost silently.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,8 @@ use super::{entry, open, small, task, voted};
 
 type Contents = BTreeMap<PathBuf, Vec<u8>>;
 
-/// Three segments of 64 KiB: three groups, votes, entries over a cut suffix, a truncation, a mark.
+/// Writes three 64 KiB segments with three groups, votes, an overwritten suffix, a truncation and a
+/// durability marker.
 fn three_segments(marked: bool) -> (SimDisk, Contents, (u64, u64)) {
     let disk = SimDisk::new(4 << 20, 1);
     let (mut writer, _, _) = open(&disk);
@@ -72,7 +73,7 @@ struct CorruptionHarness {
     disk: SimDisk,
     before: Contents,
     intact: RecoveredLog,
-    /// What is left when the last batch, which nothing vouches for, is dropped.
+    /// Expected result when the last batch, not known to be durable, is dropped.
     shorter: Option<RecoveredLog>,
     last_batch: (u64, u64),
     tally: Tally,
@@ -92,7 +93,7 @@ impl CorruptionHarness {
         }
     }
 
-    /// What a start makes of one turned byte.
+    /// Corrupts one byte and checks the outcome of recovery.
     fn try_one(&mut self, path: &PathBuf, at: usize, mask: u8) {
         self.disk.restore_contents(&self.before);
         self.disk.damage(path, at, mask);
@@ -149,7 +150,7 @@ impl CorruptionHarness {
         }
     }
 
-    /// What a start makes of 512 octets that the device does not give back.
+    /// Makes 512 bytes unreadable and checks the outcome of recovery.
     fn try_unreadable(&mut self, path: &Path, at: u64) {
         self.disk.restore_contents(&self.before);
         assert!(self.disk.fail_read(path, at..at + 512));
@@ -208,7 +209,8 @@ fn trap_9_flipped_byte_is_reported_or_fails_open() {
         dropped,
         refused,
     } = flips.tally;
-    // Zeros behind batches, and the mark itself, which nobody vouches for and which says nothing else.
+    // Harmless flips hit the padding after batches or the final durability marker, which carries no
+    // data and is not itself confirmed.
     assert!(
         harmless > 10_000 && named > 10_000 && refused > 10_000,
         "{harmless} {named} {refused}"
@@ -219,7 +221,7 @@ fn trap_9_flipped_byte_is_reported_or_fails_open() {
 #[test]
 fn trap_9_only_unmarked_last_batch_can_be_a_torn_tail() {
     let mut flips = CorruptionHarness::new(false);
-    // The last batch's first block turned to zeros: nothing vouches for it.
+    // Corrupt the last batch's first block. No later write proves it was durable.
     let (segment, offset) = flips.last_batch;
     let last = PathBuf::from("/log").join(super::super::record::segment_name(segment));
     flips.disk.restore_contents(&flips.before);
@@ -234,9 +236,9 @@ fn trap_9_only_unmarked_last_batch_can_be_a_torn_tail() {
     );
 }
 
-/// The device refuses to read a sector (EIO). In a body it is like any damage, and the body comes from another replica; in
-/// anything else the node says that it is damaged, and what to do. Never is it a start that fails for ever without that text,
-/// and never is anything taken for a torn tail that was vouched for.
+/// An unreadable sector (EIO) in a body is repaired from another replica like any corruption.
+/// Elsewhere, startup fails with a corruption error that says what to do. Data known to be durable
+/// is never treated as a torn tail.
 #[test]
 fn trap_9_unreadable_sector_is_reported_or_fails_open() {
     let mut flips = CorruptionHarness::new(true);

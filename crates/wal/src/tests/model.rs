@@ -1,4 +1,4 @@
-//! Random histories on a disk that crashes at any operation, against a model of what was promised.
+//! Model-based test: random operation sequences on a disk that can crash at any point.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::super::{
 };
 use super::{entry, open};
 
-/// What one group's log must say.
+/// Expected state of one group's log.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Group {
     hard_state: HardState,
@@ -18,7 +18,7 @@ struct Group {
 
 type Model = BTreeMap<u32, Group>;
 
-/// One record as the writer may split a task.
+/// One record of a task. The writer may split a task between records.
 #[derive(Clone, Debug)]
 enum Step {
     HardState(u32, HardState),
@@ -63,7 +63,8 @@ fn apply(model: &mut Model, step: &Step) {
     }
 }
 
-/// Is the recovered group what the model says? Its truncation may be older, its commit smaller.
+/// Returns whether the recovered group matches the model. Its truncation point and commit index may
+/// lag.
 fn matches_model(model: &Group, found: &RecoveredGroup) -> bool {
     let votes = (model.hard_state.term, model.hard_state.vote)
         == (found.hard_state.term, found.hard_state.vote);
@@ -79,7 +80,8 @@ fn matches_model(model: &Group, found: &RecoveredGroup) -> bool {
         })
 }
 
-/// The group after some prefix of what was not acknowledged, the longest that fits what was recovered.
+/// Returns the group after the longest prefix of unacknowledged steps that matches the recovered
+/// state.
 fn continuation(
     group: u32,
     model: &Model,
@@ -101,7 +103,7 @@ fn continuation(
     matches
 }
 
-/// A group without its bytes, for the failure's text.
+/// Summarizes a group without its payloads, for failure messages.
 fn brief(group: &Group) -> String {
     let entries: Vec<_> = group
         .entries
@@ -144,7 +146,8 @@ impl History {
             .collect()
     }
 
-    /// What Raft could ask for next: entries at the end or over an untruncated suffix, terms that rise.
+    /// Generates a valid next Raft task: entries that append or overwrite an untruncated suffix,
+    /// with non-decreasing terms.
     fn task(&mut self, ahead: &mut Model) -> WriteTask {
         let id = self.pick(3) as u32;
         let group = ahead.entry(id).or_default().clone();
@@ -219,7 +222,8 @@ impl History {
         }
     }
 
-    /// One call of `write`. A crash in it leaves some prefix of what was not acknowledged, and nothing else.
+    /// One call of `write`. A crash in it leaves some prefix of what was not acknowledged, and
+    /// nothing else.
     fn write(&mut self) {
         let tasks = self.tasks();
         match self.writer.write(&tasks) {
@@ -230,7 +234,8 @@ impl History {
             Err(WriteError::NoSpace { written, unwritten }) => {
                 assert_eq!(written.len() + unwritten.len(), tasks.len());
                 self.acknowledge(&tasks, &written);
-                // They are given again, or the node dies first; here it dies, which the model must survive as well.
+                // Unwritten tasks are either retried or lost in a crash. The model must hold in
+                // both cases.
                 let left: Vec<WriteTask> = unwritten.iter().map(|at| tasks[*at].clone()).collect();
                 if self.pick(2) == 0 {
                     self.restart(&left)
@@ -293,7 +298,7 @@ impl History {
             self.disk.kill_process();
         }
         if self.pick(3) == 0 {
-            // And once more while it recovers.
+            // Crash again during recovery.
             let operations = self.pick(40);
             self.disk.crash_after(operations);
             let config = super::small();
@@ -369,7 +374,8 @@ impl History {
     }
 }
 
-/// Everything acknowledged is recovered, nothing else; terms and votes never go back; recycled bytes stay dead.
+/// Exactly the acknowledged data is recovered, terms and votes never regress, and recycled data
+/// never reappears.
 #[test]
 fn random_crashes_recover_exactly_the_acknowledged_data() {
     let (mut crashes, mut recycled) = (0, 0);

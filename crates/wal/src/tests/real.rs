@@ -1,4 +1,4 @@
-//! On the machine's own file system.
+//! Tests against the real file system.
 
 use queue::ClusterId;
 

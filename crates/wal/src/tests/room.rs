@@ -1,4 +1,4 @@
-//! A disk that is full: what frees space still passes, and room comes back.
+//! Full-disk tests: writes that free space still succeed, and the space is reclaimed.
 
 use super::super::{SimDisk, WriteError, WriteTask};
 use super::{entry, open, task};
@@ -20,7 +20,7 @@ fn full_disk_accepts_urgent_writes_and_recovers() -> Result<(), Box<dyn std::err
     assert_eq!(unwritten, [0]);
     assert!(segments.disk().full, "{:?}", segments.disk());
 
-    // Settles of another group pass, for two segments long.
+    // Urgent settle entries of another group succeed for two more segments.
     let mut settled = 0;
     loop {
         let settle = WriteTask {
@@ -52,7 +52,7 @@ fn full_disk_accepts_urgent_writes_and_recovers() -> Result<(), Box<dyn std::err
         .truncatable()
         .iter()
         .for_each(|segment| segments.release(*segment));
-    // All is full, so the log waits for one segment that something else gives back.
+    // The disk is completely full, so the write may have to wait for a segment to be recycled.
     let written = writer.write(&[task(1, next, vec![entry(next, 1, 8_000, 0)])]);
     assert!(
         written.is_ok() || {
@@ -98,7 +98,8 @@ fn externally_filled_disk_keeps_reserve_and_recovers() -> Result<(), Box<dyn std
     Ok(())
 }
 
-/// The suffix 4 to 6 was cut by an entry whose segment is recycled; its bytes are still in the first segment.
+/// The suffix 4 to 6 was cut by an entry whose segment is recycled; its bytes are still in the
+/// first segment.
 #[test]
 fn suffix_truncation_survives_segment_recycling() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
@@ -145,8 +146,9 @@ fn suffix_truncation_survives_segment_recycling() -> Result<(), Box<dyn std::err
     Ok(())
 }
 
-/// A follower is silent, and mail is parked now and then: of each segment a little lives. All the rest is kept for the
-/// follower alone, and the budget must see it, or the log is truncated never again and the disk of everybody fills.
+/// With an unresponsive follower and occasional long-queued mail, each segment has a little live
+/// data. The rest is retained only for the follower and must count against the budget, or the log
+/// is never truncated and the shared disk fills.
 #[test]
 fn live_data_does_not_hide_bytes_kept_for_followers() {
     let disk = SimDisk::new(4 << 20, 1);
@@ -176,12 +178,12 @@ fn live_data_does_not_hide_bytes_kept_for_followers() {
     assert_eq!(kept(&[]), 0, "this replica itself needs it");
     assert_eq!(kept(&[(1, 60)]), sealed * segments.segment_bytes() - lives);
     assert!(kept(&[(1, 30)]) < kept(&[(1, 60)]) / 2 + segments.segment_bytes());
-    // The follower is left behind: nothing is kept for it any more, and what lives is not counted as if it were.
+    // After truncating past the follower, nothing counts as retained for it, including live data.
     segments.set_truncated(1, (60, 1));
     assert_eq!(kept(&[(1, 60)]), 0);
 }
 
-/// A snapshot pins what it sends; that is no reason to leave one more follower behind.
+/// Segments pinned by an outgoing snapshot must not cause truncation past another follower.
 #[test]
 fn neither_pins_nor_replicas_that_are_gone_count_as_kept_for_followers() {
     let disk = SimDisk::new(4 << 20, 1);

@@ -1,4 +1,4 @@
-//! A snapshot's part of the log: bodies that are written again, and a group's log that begins anew.
+//! Tests for snapshot installation: relocated bodies and resetting a group's log.
 
 use bytes::Bytes;
 
@@ -7,7 +7,8 @@ use super::{entry, open, task};
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
-/// An old log with a tail of another term than the snapshot's, then the snapshot at (7, 3), then what follows it.
+/// Writes an old log whose tail conflicts with the snapshot's term, the snapshot at (7, 3), and
+/// later entries.
 fn install(writer: &mut LogWriter) -> Outcome {
     let old = (1..=9).map(|index| entry(index, 1, 900, 0)).collect();
     writer.write(&[task(1, 1, old), task(2, 1, vec![entry(1, 1, 100, 0)])])?;
@@ -64,7 +65,8 @@ fn relocated_bodies_are_readable_while_pinned() -> Outcome {
     let read = reader.read_entry(place, 5, 70)?;
     assert_eq!((read.context.len(), read.data), (0, body.clone()));
     assert!(reader.read_entry(place, 4, 70).is_err(), "another group's");
-    // Nothing refers to it yet: all entries of its segment are gone, and it is released.
+    // The body is unreferenced and all entries in its segment are truncated, so try to release the
+    // segment.
     let fill = (1..=30).map(|index| entry(index, 1, 8_000, 0)).collect();
     writer.write(&[task(1, 1, fill)])?;
     let release = || {
@@ -80,7 +82,7 @@ fn relocated_bodies_are_readable_while_pinned() -> Outcome {
     segments.maintain();
     assert_eq!(reader.read_entry(place, 5, 70)?.data, body, "pinned");
     segments.unpin(1);
-    // What is pinned is not released; it is asked for again with every flush.
+    // Releasing a pinned segment is ignored. The release is retried on every flush.
     release();
     writer.mark_durable()?;
     segments.maintain();

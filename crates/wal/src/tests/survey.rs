@@ -1,11 +1,11 @@
-//! What is read of a log that does not open.
+//! Tests for salvaging a log that fails to open.
 
 use std::path::Path;
 
 use super::super::{SalvageScan, SimDisk};
 use super::{entry, open, task};
 
-/// Nothing at all was given out of a log in which the device refused one sector.
+/// One unreadable sector must not prevent salvaging the rest of the log.
 #[test]
 fn unreadable_sector_loses_only_its_own_entries() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
@@ -17,7 +17,7 @@ fn unreadable_sector_loses_only_its_own_entries() -> Result<(), Box<dyn std::err
     }
     disk.kill_process();
     let segment = Path::new("/log/seg-0000000000000001.g0");
-    // The header of one, and octets of another.
+    // Make one entry's header and another's payload unreadable.
     assert!(disk.fail_read(segment, at[1]..at[1] + 512));
     assert!(disk.fail_read(segment, at[2] + 1_000..at[2] + 1_512));
     let survey = SalvageScan::scan(&disk, Path::new("/log"))?;

@@ -1,4 +1,5 @@
-//! What the scrubber meets: each damaged octet of each record of a sealed segment, and nothing else.
+//! Tests that the scrubber detects every corrupt record byte in a sealed segment, with no false
+//! positives.
 
 use std::path::PathBuf;
 
@@ -20,7 +21,7 @@ fn sealed(disk: &SimDisk) -> Result<LogWriter, WriteError> {
     Ok(writer)
 }
 
-/// The octets of each record: kind, first and last.
+/// Returns the type, start offset and end offset of each record.
 fn records(bytes: &[u8]) -> Vec<(RecordType, usize, usize)> {
     let mut records = Vec::new();
     let mut at = BLOCK as usize;
@@ -72,7 +73,7 @@ fn detects_flipped_byte_in_any_sealed_record() {
         let bytes = disk.contents()[&path].clone();
         let records = records(&bytes);
         assert!(!detects_corruption(&segments, id), "segment {id} is whole");
-        // Behind the page cache, where only a read of the device meets it.
+        // Corrupt the device only, bypassing the page cache.
         let flip = |at: usize| {
             assert!(disk.corrupt_on_device(&path, at, 1 << (at % 8)));
             let met = detects_corruption(&segments, id);
@@ -81,16 +82,16 @@ fn detects_flipped_byte_in_any_sealed_record() {
             met
         };
         for &(kind, from, to) in &records {
-            // Every octet of the small ones, some of a body.
+            // Test every byte of small records and a sample of large ones.
             let step = if to - from > 200 { 97 } else { 1 };
             for at in (from..to).step_by(step) {
-                // A byte of padding within a header that its checksum does not cover would be harmless; there is none.
+                // Headers contain no padding outside the checksum, so every flip must be detected.
                 assert!(flip(at), "segment {id}, {kind:?} at {from}, octet {at}");
                 *kinds.entry(kind as u8).or_default() += 1;
             }
         }
         assert!(flip(40), "the segment's own header");
-        // Behind a batch, and behind the last one.
+        // Padding after the last batch and at the end of the file is ignored.
         let end = records.last().unwrap().2;
         assert!(!flip(end + 1) && !flip(bytes.len() - 1));
     }
@@ -115,7 +116,7 @@ fn segment_end_is_known_after_restart() {
     let segments = writer.segments();
     let path = PathBuf::from("/log").join(segment_name(1));
     let records = records(&disk.contents()[&path]);
-    // The first record of the last batch: nothing behind it can be found by reading on from block to block.
+    // Corrupt the last batch's first record. Scanning block by block finds nothing after it.
     let begins: Vec<usize> = records
         .iter()
         .map(|(_, from, _)| *from)

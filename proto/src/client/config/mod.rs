@@ -1,6 +1,8 @@
-//! What is declared: writing documents, asking who has them, and following them.
+//! The Config service client: writes config documents, watches them and reports which nodes have
+//! applied them.
 //!
-//! A change of any size is written with [`ConfigClient::put`], in as many Puts as it takes; each of them is all or nothing.
+//! [`ConfigClient::put`] writes a change of any size, split into as many atomic Put requests as
+//! needed.
 
 mod put;
 mod watch;
@@ -23,48 +25,48 @@ pub use watch::{ConfigStream, ConfigUpdate};
 
 /// The feature level from which delivery nodes suppress whole domains.
 pub const DOMAIN_SUPPRESSION_SINCE: u32 = 1;
-/// The feature level from which queue nodes must know a setting too. They get most documents, and
-/// report those as faulty that they cannot read.
+/// The feature level from which queue nodes must also support a setting. They receive most
+/// documents and report unreadable ones as faulty.
 const QUEUE_NODES_CHECKED_SINCE: u32 = 2;
 /// The feature level that this program reports. Raise it for a setting that older nodes would
 /// ignore without an error, so that commands can detect them.
 pub const FEATURE_LEVEL: u32 = 3;
-/// Documents that are asked for at once.
+/// Documents requested per page.
 const PAGE_DOCUMENTS: u32 = 1_000;
 
-/// The service Config, at the control group's leader.
+/// A client for the Config service on the control group's leader.
 #[derive(Clone)]
 pub struct ConfigClient {
     client: QueueClient,
 }
 
-/// All that is declared, without bodies, and who has it.
+/// The stored config documents, without bodies, and the nodes that watch them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConfigView {
-    /// Of the whole.
+    /// Revision of the whole config.
     pub revision: u64,
-    /// Who declared something.
+    /// The writers that have stored documents.
     pub writers: Vec<ConfigWriter>,
-    /// By key.
+    /// The documents, sorted by key.
     pub documents: Vec<ConfigListed>,
-    /// Nodes that watch now.
+    /// Nodes that are currently watching the config.
     pub nodes: Vec<ConfigNode>,
     /// The tenants that have a RelayDomain, sorted. An older leader reports none.
     pub tenants: Vec<String>,
 }
 
 impl ConfigView {
-    /// The revision of a writer's last Put; 0: it has written nothing.
+    /// Returns the revision of a writer's last Put, or 0 if it has written nothing.
     pub fn writer_revision(&self, writer: &str) -> u64 {
         let found = self.writers.iter().find(|one| one.name == writer);
         found.map_or(0, |one| one.revision)
     }
 
-    /// Checks that every node that uses the documents knows `field`, which came with the feature
-    /// level `since`.
+    /// Checks that every node that uses the documents supports `field`, introduced at feature level
+    /// `since`.
     ///
     /// # Errors
-    /// Names the first node that would ignore it.
+    /// Names the first node that would ignore the field.
     pub fn check_setting(&self, field: &str, since: u32) -> Result<(), OutdatedNode> {
         let outdated = self.nodes.iter().find(|node| {
             // A node is listed as soon as it watches, a moment before it reports its level.
@@ -105,12 +107,13 @@ impl ConfigClient {
         ConfigClient { client }
     }
 
-    /// Who declared something and who has it, without the list of documents.
+    /// Returns the writers and watching nodes, without the document list.
     pub async fn writers_and_nodes(&self) -> Result<ConfigView, CallError> {
         Ok(self.page(String::new(), 0).await?.0)
     }
 
-    /// Everything. Documents may change between two pages of a thousand; then the revision is that of the last page.
+    /// Returns the full config status. Documents may change between pages of 1,000; the revision is
+    /// that of the last page.
     pub async fn status(&self) -> Result<ConfigView, CallError> {
         let (mut view, mut more) = self.page(String::new(), PAGE_DOCUMENTS).await?;
         while more {
@@ -146,8 +149,7 @@ impl ConfigClient {
         Ok((view, page.more))
     }
 
-    /// The resources of the tenant that this client is limited to: their bodies without secrets,
-    /// by key.
+    /// Returns the resource bodies of this client's tenant by key, without secrets.
     pub async fn tenant_resources(&self) -> Result<BTreeMap<String, Bytes>, CallError> {
         let mut found = BTreeMap::<String, Bytes>::new();
         loop {
@@ -169,8 +171,8 @@ impl ConfigClient {
         }
     }
 
-    /// Follows the documents that are for this client's role, under the client's name, from the beginning. Nothing is asked
-    /// before [`ConfigStream::next`].
+    /// Watches the documents for this client's role from the beginning, under the client's name. No
+    /// request is sent until [`ConfigStream::next`] is called.
     pub fn watch(&self) -> ConfigStream {
         ConfigStream::new(self.client.clone())
     }

@@ -1,4 +1,4 @@
-//! Writing documents: one change in as many Puts as it takes.
+//! Writes config documents, splitting a change into as many Put requests as needed.
 
 use std::time::Duration;
 
@@ -11,67 +11,71 @@ use crate::v1::{
     ConfigDocument, PutConfigCommand, PutConfigOutcome, PutConfigRequest, PutConfigResponse,
 };
 
-/// Octets of the upserts and deletes of one Put, as encoded: with the rest it fits into an entry of the log.
+/// Maximum encoded bytes of upserts and deletes in one Put, so that the request fits in one log
+/// entry.
 pub const PUT_OCTETS_MAX: usize = 192 << 10;
-/// Upserts and deletes of one Put: applying an entry holds up mail of all shards of the node for a millisecond or two.
+/// Maximum upserts and deletes in one Put. Applying the entry stalls mail on all of the node's
+/// shards for a millisecond or two.
 pub const PUT_DOCUMENTS_MAX: usize = 1_000;
 
-/// A cluster that starts knows documents as soon as its nodes have heard of each other: waited for so long.
+/// How long to retry a `NotYet` outcome. A starting cluster accepts documents once its nodes have
+/// discovered each other.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a writer wants changed.
+/// A set of config changes by one writer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PutChange {
-    /// Documents that come, or come in the place of others of their keys. One that is there already, as it is, changes nothing.
+    /// Documents to add or replace, by key. Upserting an identical document changes nothing.
     pub upserts: Vec<ConfigDocument>,
-    /// Keys that go.
+    /// Keys to delete.
     pub deletes: Vec<String>,
-    /// All other documents of this writer go.
+    /// Whether to delete all other documents of this writer.
     pub complete: bool,
 }
 
 /// Why a change, or the rest of it, was not written.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum PutError {
-    /// Somebody else wrote as this writer meanwhile.
+    /// Another client wrote as this writer in the meantime.
     #[error("{text}")]
     Conflict {
-        /// Of the writer's last Put.
+        /// Revision of the writer's last Put.
         revision: u64,
-        /// For a person.
+        /// Human-readable message.
         text: String,
     },
     /// A key belongs to another writer.
     #[error("{text}")]
     OwnedByOtherWriter {
-        /// The first such.
+        /// The first conflicting key.
         key: String,
-        /// Its writer.
+        /// The writer that owns the key.
         owner: String,
-        /// For a person.
+        /// Human-readable message.
         text: String,
     },
-    /// There is no room for it, or it breaks the protocol, or it cannot be written yet.
+    /// The change does not fit, violates the protocol, or cannot be written yet.
     #[error("{text}")]
     Refused {
-        /// Why.
+        /// The reason for the rejection.
         outcome: PutConfigOutcome,
-        /// For a person.
+        /// Human-readable message.
         text: String,
     },
-    /// Nobody answered, or not to us.
+    /// The call failed or was denied.
     #[error(transparent)]
     Call(#[from] CallError),
 }
 
 impl ConfigClient {
-    /// Writes a change and gives the revision from which all of it is there. `expected`: the revision of the writer's last Put
-    /// as the caller knows it (0: none); `None`: whatever it is now. A change of more than [`PUT_OCTETS_MAX`] or
-    /// [`PUT_DOCUMENTS_MAX`] goes out in several Puts; when one is refused, those before it stay, and the same change may be
-    /// written again.
+    /// Writes a change and returns the revision at which it is complete. \n`expected` is the
+    /// revision of the writer's last Put as known to the caller (0 for none); `None` uses the
+    /// current one. A change larger than [`PUT_OCTETS_MAX`] or [`PUT_DOCUMENTS_MAX`] is split into
+    /// several Puts. If one is rejected, the earlier ones stay applied and the same change can be
+    /// retried.
     ///
     /// # Errors
-    /// [`PutError`]: what the queue said.
+    /// Returns the queue's rejection as a [`PutError`].
     pub async fn put(
         &self,
         writer: &str,
@@ -103,10 +107,10 @@ impl ConfigClient {
         Ok(expected)
     }
 
-    /// Writes one Put as it is and gives its revision.
+    /// Sends a single Put without splitting it, and returns its revision.
     ///
     /// # Errors
-    /// [`PutError`]: what the queue said.
+    /// Returns the queue's rejection as a [`PutError`].
     pub async fn put_once(&self, put: PutConfigCommand) -> Result<u64, PutError> {
         let ask = |channel| {
             let put = Some(put.clone());
@@ -145,8 +149,8 @@ fn outcome(answer: PutConfigResponse) -> Result<u64, PutError> {
 
 type Part = (Vec<ConfigDocument>, Vec<String>);
 
-/// At least one part, each within what one Put may have. Deletes come first: a domain that moves from one document to another
-/// is free before it is taken.
+/// Splits a change into one or more parts that each fit in a Put. Deletes come first, so a domain
+/// that moves between documents is released before it is claimed.
 fn split(change: PutChange) -> Vec<Part> {
     let mut parts = vec![Part::default()];
     let (mut bytes, mut count) = (0, 0);
@@ -169,7 +173,7 @@ fn split(change: PutChange) -> Vec<Part> {
     parts
 }
 
-/// Tag and length of an element, octets.
+/// Bytes of protobuf tag and length per element.
 const FRAMING_BYTES: usize = 5;
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Following documents: one stream at the control group's leader, made again at the next one when it ends.
+//! Watches config documents on one stream to the control group's leader, reconnecting to the next
+//! leader when it ends.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -16,53 +17,53 @@ use crate::v1::{
     config_event::What,
 };
 
-/// A leader says Synced every 5 s; three times that without a word is a dead one.
+/// A leader sends `Synced` every 5 s. After three missed intervals it is considered dead.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
-/// The first pause after a stream that could not be opened; doubled up to the next, with jitter of a half.
+/// Initial reconnect backoff. Doubles up to `BACKOFF_MAX`, with 50% jitter.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// A new leader is found within this.
+/// Maximum reconnect backoff, which bounds the time to find a new leader.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// A start or a change of the leader is over within this; what lasts longer is worth a line.
+/// Outages longer than this are logged. A startup or leader change takes less time.
 const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(15);
 
-/// What came since the last news, or all.
+/// The config changes since the previous update, or a full snapshot.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConfigUpdate {
-    /// These are all documents: what is not among them is gone.
+    /// Whether this is a full snapshot. If so, any document not listed has been deleted.
     pub is_snapshot: bool,
-    /// Documents that came or changed.
+    /// Added or changed documents.
     pub upserts: Vec<ConfigDocument>,
-    /// Keys that are gone.
+    /// Deleted keys.
     pub deletes: Vec<String>,
-    /// The revision that is whole with them.
+    /// The config revision after applying this update.
     pub revision: u64,
 }
 
-/// The documents that are for this client's role, as they change.
+/// A stream of changes to the config documents for this client's role.
 pub struct ConfigStream {
     client: QueueClient,
-    /// The last revision that is whole here.
+    /// The last fully received revision.
     revision: u64,
     open: Option<OpenStream>,
     attempt: usize,
     backoff: Duration,
     hint: Option<String>,
     outage: Outage,
-    /// What this node says is in effect.
+    /// This node's acknowledgement of the config in effect.
     ack: Option<AckConfigRequest>,
-    /// The leader of the open stream knows it.
+    /// Whether the current stream's leader has received `ack`.
     ack_delivered: bool,
 }
 
 struct OpenStream {
     channel: Channel,
     frames: Streaming<ConfigFrame>,
-    /// When the leader said something last: callers may drop what they wait for, and ask again.
+    /// When the last frame arrived. Stored here because callers may cancel and retry the wait.
     last_frame_at: Instant,
     begun: bool,
     is_snapshot: bool,
-    /// What came since the last Synced; of each key the last word.
+    /// Changes received since the last `Synced`, keeping the latest per key.
     pending: BTreeMap<String, Option<ConfigDocument>>,
 }
 
@@ -81,8 +82,8 @@ impl ConfigStream {
         }
     }
 
-    /// The next news; for a new stream, also when nothing changed. Waits as long as it takes, through changes of the leader.
-    /// May be dropped and called again: what came in part is kept.
+    /// Waits for the next config update, across leader changes. A new stream yields an update even
+    /// if nothing changed. Cancel safe: partially received updates are kept.
     pub async fn next(&mut self) -> ConfigUpdate {
         loop {
             let got = match self.open.is_some() {
@@ -111,7 +112,8 @@ impl ConfigStream {
         }
     }
 
-    /// Says that a revision is in effect here but for what is rejected. Told again to each new leader.
+    /// Reports that a revision is in effect on this node, except for the `rejected` documents.
+    /// Resent to each new leader.
     pub async fn acknowledge(&mut self, revision: u64, rejected: Vec<RejectedDocument>) {
         let ack = AckConfigRequest {
             revision,
@@ -121,8 +123,8 @@ impl ConfigStream {
         self.set_ack(ack).await;
     }
 
-    /// Says that this node goes by a directory, and not by what is declared in the queue.
-    /// `rejected` and `tenants` describe that directory.
+    /// Reports that this node reads its config from a directory instead of the queue. `rejected`
+    /// and `tenants` describe that directory.
     pub async fn acknowledge_local_files(
         &mut self,
         revision: u64,
@@ -157,7 +159,7 @@ impl ConfigStream {
         };
         let mut stub = stub(open.channel.clone());
         let result = tokio::time::timeout(CALL_TIMEOUT, stub.ack_config(ack.clone())).await;
-        // Else it is said again with the next Synced, to whoever leads then.
+        // On failure, the ack is resent to the current leader after the next `Synced`.
         if let Ok(Ok(answer)) = result {
             let answer = answer.into_inner();
             self.ack_delivered = answer.not_leader.is_none() && !answer.unknown;
@@ -166,7 +168,7 @@ impl ConfigStream {
 
     fn log_failure(&self, reason: &str) {
         tracing::debug!(reason, "cannot follow the configuration at this node");
-        // While no queue node can be reached at all, one line says that.
+        // If no queue node is reachable, that outage is already logged elsewhere.
         let now = std::time::Instant::now();
         if self.client.view().connection_error().is_some() {
             self.outage.record_success(now);
@@ -214,7 +216,8 @@ impl ConfigStream {
         Ok(())
     }
 
-    /// One frame; news when it ends some. The error says why the stream is over.
+    /// Reads one frame and returns an update if the frame completes one. An error describes why the
+    /// stream ended.
     async fn frame(&mut self) -> Result<Option<ConfigUpdate>, String> {
         let Some(open) = &mut self.open else {
             return Err("it is not open".into());

@@ -1,6 +1,7 @@
-//! The client of the service History.
+//! The History service client.
 //!
-//! A shard's leader is asked first. A gap is local to a replica, so other replicas are tried before a caller sees one.
+//! A shard's leader is queried first. Gaps are local to a replica, so other replicas are tried
+//! before a gap is returned.
 
 mod read;
 mod replicas;
@@ -15,22 +16,23 @@ use crate::v1;
 pub use read::{HISTORY_WAIT_MAX, Page};
 use replicas::{Failure, QueryPlan};
 
-/// Events in one answer at most: up to 20 MB on the wire.
+/// Maximum events per response, up to 20 MB on the wire.
 pub const HISTORY_EVENTS_MAX: usize = 10_000;
 
-/// How long a search or a report may take. One without an index reads a week of events.
+/// Timeout for a search or report. A query that cannot use an index scans a week of events.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What happened to mail, over all shards.
+/// A client for the mail event history of all shards.
 ///
-/// Calls fail with [`CallError::Declined`] if the history is turned off or the queue nodes are too old to keep one.
+/// Calls fail with [`CallError::Declined`] if history is disabled or the queue nodes are too old to
+/// keep it.
 #[derive(Clone)]
 pub struct HistoryClient {
     client: QueueClient,
 }
 
 impl QueueClient {
-    /// What happened to mail: search, cursors and reports.
+    /// Returns a client for searching, reading and aggregating mail events.
     pub fn history(&self) -> HistoryClient {
         HistoryClient {
             client: self.clone(),
@@ -39,12 +41,13 @@ impl QueueClient {
 }
 
 impl HistoryClient {
-    /// All shards.
+    /// Returns all shard numbers.
     pub async fn shards(&self) -> Result<Vec<u32>, CallError> {
         Ok((0..self.client.ready(REQUEST_DEADLINE).await?.shards()).collect())
     }
 
-    /// The newest `limit` events and gaps that match, oldest first. A limit above [`HISTORY_EVENTS_MAX`] is refused.
+    /// Returns the newest `limit` matching events and gaps, oldest first. A limit above
+    /// [`HISTORY_EVENTS_MAX`] is rejected.
     pub async fn find(&self, filter: &Filter, limit: usize) -> Result<Vec<Event>, CallError> {
         let mut shards = self.shards().await?;
         if let Some(message) = filter.message {
@@ -55,7 +58,8 @@ impl HistoryClient {
             .await
     }
 
-    /// The cursor before the first event at or after that time. `u64::MAX` gives the end.
+    /// Returns the cursor before the first event at or after `time_ms`. Pass `u64::MAX` to seek to
+    /// the end.
     pub async fn seek(&self, shard: u32, time_ms: u64) -> Result<EventId, CallError> {
         let request = v1::SeekEventsRequest { shard, time_ms };
         let seek = |plan: QueryPlan| {
@@ -67,7 +71,7 @@ impl HistoryClient {
         Ok(self.query(&[shard], seek, |_| false).await?.into())
     }
 
-    /// An exact report over all shards.
+    /// Computes an exact report over all shards.
     pub async fn report(&self, query: &ReportQuery) -> Result<Table, CallError> {
         let shards = self.shards().await?;
         let has_gap = |table: &Table| !table.gaps.is_empty();

@@ -1,4 +1,4 @@
-//! Reading a shard in order, across the gaps of single replicas.
+//! Reads a shard's events in order, filling one replica's gaps from the others.
 
 use std::time::{Duration, Instant};
 
@@ -10,12 +10,13 @@ use super::{HistoryClient, decode};
 use crate::client::{CallError, REQUEST_DEADLINE};
 use crate::v1;
 
-/// How long a read waits for events at most, so that a reader does not stay with a replica that was cut off.
+/// Maximum time a read waits for events, so that a reader does not stay on a partitioned replica.
 pub const HISTORY_WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// How long a reader at a gap waits for a silent node, which may have the events: enough for a restart.
+/// How long a reader at a gap waits for an unresponsive node that may have the events. Long enough
+/// for a restart.
 const GAP_WAIT: Duration = Duration::from_secs(30);
-/// The pause before the nodes are asked about a gap again.
+/// Delay before querying the nodes about a gap again.
 const GAP_RETRY: Duration = Duration::from_secs(1);
 
 /// Consecutive events of one shard.
@@ -25,7 +26,7 @@ pub struct Page {
     pub events: Vec<Event>,
     /// The cursor for the next call. It also moves past events that did not match.
     pub next: EventId,
-    /// Nothing follows yet. A page can be short or empty without being at the end.
+    /// Whether no later events exist yet. A page can be short or empty without being at the end.
     pub at_end: bool,
 }
 
@@ -51,8 +52,8 @@ impl Page {
 }
 
 impl HistoryClient {
-    /// Up to `limit` events that follow the cursor in its shard. If there are none, it waits up to `wait` for the first.
-    /// A cursor behind retention gets a gap.
+    /// Returns up to `limit` events after the cursor in its shard, waiting up to `wait` if there
+    /// are none. A cursor older than the retention period yields a gap.
     pub async fn read(
         &self,
         after: EventId,
@@ -108,7 +109,8 @@ impl HistoryClient {
     }
 }
 
-/// The best page among the answers, and whether waiting for a node that did not answer could not improve it.
+/// Returns the best page among the responses, and whether it is final, meaning no unresponsive node
+/// could improve it.
 fn fill_gap_from_responses(
     after: EventId,
     gap: &Event,
@@ -122,12 +124,12 @@ fn fill_gap_from_responses(
     (page, !(silent && is_gap))
 }
 
-/// The page of a replica that has what follows `after`, or else the shortest gap.
+/// Returns the page of a replica that has the events following `after`, or else the shortest gap.
 fn fill_gap(after: EventId, mut gap: Event, others: impl IntoIterator<Item = Page>) -> Page {
     for mut page in others {
         let other = page.cut_at_gap(after);
         if page.next > after {
-            // That replica may be behind, so its end is not the shard's.
+            // The replica may be lagging, so its end need not be the shard's end.
             return Page {
                 at_end: false,
                 ..page

@@ -1,4 +1,4 @@
-//! Which replica answers for each shard, and what its errors mean.
+//! Chooses the replica to query for each shard and classifies its errors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -10,27 +10,27 @@ use super::HistoryClient;
 use crate::client::{CallError, Channel, REQUEST_DEADLINE, describe_status, is_permanent};
 use crate::v1::{self, history_client::HistoryClient as Stub};
 
-/// Octets of an answer at most: a report of 200,000 long rows fits.
+/// Maximum response size in bytes. Fits a report of 200,000 long rows.
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
-/// Nodes answer Coverage from memory, so one that takes longer is left out.
+/// Timeout for `Coverage` calls. Nodes answer them from memory, so a slower node is skipped.
 const COVERAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a failed query is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// The shards to ask for, by the address of a node.
+/// The shards to query, by node address.
 pub(super) type QueryPlan = BTreeMap<String, Vec<u32>>;
 
-/// Why a call gave no answer.
+/// Why a history call failed.
 pub(super) enum Failure {
-    /// The node at this address cannot answer at the moment, for this reason.
+    /// The node is temporarily unavailable. Holds its address and the reason.
     Unavailable(String, String),
     /// The node at this address lacks the service.
     TooOld(String),
     /// A smaller part of the report may succeed.
     TooLarge(String),
-    /// Every node would refuse.
+    /// The request was rejected, and every other node would reject it too.
     Declined(String),
-    /// The caller lacks a right.
+    /// The caller lacks permission.
     Forbidden(String),
 }
 
@@ -125,7 +125,7 @@ impl HistoryClient {
         self.client.view().nodes().values().cloned().collect()
     }
 
-    /// For each shard the replica that has the events of the most entries. Nodes that `failed` come last.
+    /// Picks the replica covering the most log entries for each shard. Nodes in `failed` rank last.
     async fn most_complete(
         &self,
         shards: &[u32],

@@ -1,4 +1,4 @@
-//! A queue node that says what a test tells it to, over real mutual TLS on loopback: the peer of the client.
+//! A scripted queue node for client tests, using real mutual TLS on loopback.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -16,7 +16,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::{Status, Streaming};
 
-/// A CA and the folders of what it issued.
+/// A temporary CA and the certificate directories it issued.
 pub struct Pki {
     pub dir: tempfile::TempDir,
 }
@@ -52,18 +52,18 @@ impl Pki {
 #[derive(Clone, Debug)]
 pub enum ScriptAction {
     Append(AppendOutcome),
-    /// The same after some milliseconds, so that later ones overtake it.
+    /// Responds to an append after a few milliseconds, so that later requests overtake it.
     Late(AppendOutcome),
     Settle(SettleOutcome),
-    /// NotLeader with a hint.
+    /// Responds with `NotLeader` and this leader hint.
     Redirect(String),
-    /// The stream ends with an error, this request unanswered.
+    /// Ends the stream with an error, leaving the request unanswered.
     Break,
-    /// No answer, ever.
+    /// Never responds.
     Nothing,
 }
 
-/// The message and which time it is seen at this node (from 0).
+/// Chooses an action from the message ID and the number of times this node has seen it before.
 type Script = dyn Fn(Ulid, usize) -> ScriptAction + Send + Sync;
 
 pub struct ScriptedQueue {
@@ -113,7 +113,7 @@ pub fn led_by(leader: &str, term: u64, all: &[&str]) -> Topology {
     }
 }
 
-/// An address at which nobody listens.
+/// Returns an address with no listener.
 pub async fn unused_address() -> String {
     listen().await.1
 }
@@ -197,7 +197,7 @@ impl fake_queue::Script for ScriptedQueue {
         }
     }
 
-    /// Each keepalive is answered; that is all that a raw stream needs to show.
+    /// Answers each keepalive, which is enough to test the raw stream.
     async fn lease(
         &self,
         frames: Streaming<LeaseFrame>,

@@ -1,4 +1,5 @@
-//! Each alert is silent before its fault and fires after it. Only `for` is shortened: expressions, ranges and thresholds are the charts' own.
+//! Checks that each alert is inactive before its fault and fires after it. Only `for` is shortened;
+//! expressions, ranges and thresholds come from the charts.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,10 +16,10 @@ use super::prometheus::Prometheus;
 use crate::dkim::{Domain, Knot, with_fast_clock};
 use crate::relay::{OPERATOR, Relay, SHORT_TIMEOUT, chart};
 
-/// An alert, and the labels by which it must name the faulty part.
+/// An alert name, and the labels that must identify the faulty component.
 type Scenario = (&'static str, &'static str);
 
-/// Faults that are caused side by side while the operator and the queue run.
+/// Faults injected concurrently while the operator and the queue run.
 const FAULTS: [Scenario; 9] = [
     ("PostroadBodiesDamaged", "pod='queue-2'"),
     ("PostroadCertificateEnds", "pod=~'postroad-edge-.*'"),
@@ -36,7 +37,7 @@ const FAULTS: [Scenario; 9] = [
     ("PostroadSigningKeyFailed", ""),
     ("PostroadSigningKeyUnusable", "pod=~'postroad-delivery-.*'"),
 ];
-/// Then the pods of both are deleted, and their series end.
+/// Alerts that fire once the operator and queue pods are deleted and their series end.
 const OUTAGES: [Scenario; 3] = [
     (
         "PostroadGroupHasNoLeader",
@@ -45,11 +46,13 @@ const OUTAGES: [Scenario; 3] = [
     ("PostroadOperatorHasNoLeader", ""),
     ("PostroadQueueDown", "postroad_dev_cluster='postroad'"),
 ];
-/// The slowest alert needs six failures with the operator's back-off between them, about 40 seconds.
+/// The slowest alert needs six failures with the operator's back-off between them, about 40
+/// seconds.
 const FIRES_WITHIN: Duration = Duration::from_secs(120);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-/// A pool whose certificate the operator cannot write, because somebody else's Secret has the name.
+/// A pool whose certificate the operator cannot write, because an unrelated Secret has the same
+/// name.
 const BLOCKED_POOL: &str = "
 apiVersion: v1
 kind: Secret
@@ -92,7 +95,7 @@ fn every_alert_fires_for_its_real_fault() {
         let sealing_keys = relay.field("secret/postroad-seal", "{.data}")?;
 
         wait_until_inactive(relay, &prometheus, &FAULTS)?;
-        // A fault that cannot be caused does not hide the results of the others.
+        // Collect all results, so that one failed injection does not hide the others.
         let mut results = vec![
             lose_a_dkim_record(domain, server),
             relay.cluster.apply(BLOCKED_POOL),
@@ -226,7 +229,8 @@ fn serve_an_expiring_certificate(relay: &Relay<'_>) -> Result<()> {
     relay.patch_spec("edgepool", &json!({"listeners": [smtp]}))
 }
 
-/// Delivery nodes that start afterwards cannot unseal the DKIM keys in the queue. `data` is that of the Secret, as JSON.
+/// Delivery nodes that start afterwards cannot unseal the DKIM keys in the queue. `data` is that of
+/// the Secret, as JSON.
 fn overwrite_the_sealing_keys(relay: &Relay<'_>, data: &str) -> Result<()> {
     let mut keys: serde_json::Value = serde_json::from_str(data)?;
     for key in keys

@@ -1,4 +1,5 @@
-//! What a healthy relay serves: data for every query of the dashboard, and metrics that pass promtool's lint.
+//! Checks that a healthy relay has data for every dashboard query, and that its metrics pass
+//! promtool's lint.
 
 use std::fs::{self, File};
 use std::time::Duration;
@@ -11,7 +12,7 @@ use super::prometheus::{Prometheus, curl, elements, rendered, text};
 use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::traffic::Traffic;
 
-/// The longest time without a 250: this test disturbs nothing, and only needs mail to pass.
+/// Longest allowed gap between 250 replies. Generous, because this test only needs mail to flow.
 const MAX_ACCEPT_GAP: Duration = SHORT_TIMEOUT;
 /// promtool's exit code for metrics that parse and have lint findings.
 const LINT_FINDINGS_EXIT_CODE: i32 = 3;
@@ -53,7 +54,8 @@ fn dashboard(cluster: &Kubernetes) -> Result<Value> {
     ))?)
 }
 
-/// The queries of all panels, with each variable at its default, which the variable's own query must offer.
+/// Returns the queries of all panels, with each variable set to its default. The variable's own
+/// query must offer that default.
 fn queries(prometheus: &Prometheus<'_>, dashboard: &Value) -> Result<Vec<String>> {
     let mut values = vec![("__rate_interval", "1m")];
     let variables = elements(&dashboard["templating"]["list"]).iter();
@@ -98,7 +100,7 @@ fn expand(query: &str, values: &[(&str, &str)]) -> String {
         })
 }
 
-/// promtool may object only to the older names of gauges.
+/// Lints a node's metrics. Only findings about the older names of gauges are tolerated.
 fn lint(cluster: &Kubernetes, address: &str) -> Result<()> {
     let scrape = curl(&["--fail", &format!("http://{address}/metrics")])?;
     let file = tempfile::NamedTempFile::new()?;

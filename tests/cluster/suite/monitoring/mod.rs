@@ -1,4 +1,5 @@
-//! Alerts, dashboard and metrics in a real Prometheus, and the commands of the manual's page on them.
+//! Tests alerts, the dashboard and metrics in a real Prometheus, and the commands of
+//! `docs/monitoring.md`.
 
 mod alerts;
 mod dashboard;

@@ -1,5 +1,5 @@
-//! A relay of plain processes, for faults in a node's own files: the pods' volumes share one disk, and the operator renews their
-//! certificates.
+//! A relay of local processes, used to inject faults into a node's files. Pods are unsuitable:
+//! their volumes share one disk, and the operator renews their certificates.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ const DOMAIN: &str = "parked.test";
 const MESSAGE_BYTES: usize = 100_000;
 /// Messages that fill more than 80% of the 64 MiB of `queue-3`.
 const MESSAGES: u64 = 560;
-/// Life of a certificate that is overdue for renewal.
+/// Lifetime of a certificate that is overdue for renewal.
 const TWO_DAYS: Duration = Duration::from_secs(2 * 24 * 3600);
 
-/// Three queue nodes and an edge. Without a delivery node all mail stays in the queue.
+/// Starts three queue nodes and an edge. Without a delivery node, all mail stays queued.
 pub async fn start() -> Result<Cluster> {
     let mut spec = Spec::full(&[(DOMAIN, free_port::free_port()?)]);
     (spec.edges, spec.deliveries) = (1, 0);
@@ -30,7 +30,8 @@ pub async fn start() -> Result<Cluster> {
     Cluster::start(spec.with("queue-3", &["--disk-bytes", "64MiB"])).await
 }
 
-/// Its nodes as targets, labelled like the pods of a second relay in the same namespace.
+/// Returns the nodes as scrape targets, labelled like the pods of a second relay in the same
+/// namespace.
 pub fn targets(nodes: &Cluster) -> Result<Vec<Value>> {
     let mut targets = Vec::new();
     for name in nodes.names("") {
@@ -41,7 +42,8 @@ pub fn targets(nodes: &Cluster) -> Result<Vec<Value>> {
     Ok(targets)
 }
 
-/// Gives `edge-1` a certificate that expires soon, flips a bit of a message at `queue-2`, and fills the disk of `queue-3`.
+/// Gives `edge-1` a certificate that expires soon, flips a bit of a message at `queue-2`, and fills
+/// the disk of `queue-3`.
 pub async fn cause_faults(nodes: &mut Cluster) -> Result<()> {
     nodes.replace_certificate(Role::Edge, "edge-1", TWO_DAYS)?;
 

@@ -1,6 +1,7 @@
 //! A Prometheus on loopback, configured from the charts' PodMonitors and PrometheusRules.
 //!
-//! Debian builds Prometheus without Kubernetes discovery, so this file lists the pods and gives them their target labels.
+//! Debian builds Prometheus without Kubernetes discovery, so this file lists the pods and gives
+//! them their target labels.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -16,7 +17,7 @@ use tempfile::TempDir;
 use crate::charts::{MONITORING, OLDEST};
 use crate::relay::{MAIL, OPERATOR, SHORT_TIMEOUT, chart};
 
-/// Between two scrapes, and between two evaluations of the rules.
+/// Scrape and rule evaluation interval.
 const INTERVAL: &str = "2s";
 /// Replaces each rule's `for`: long enough that a fault must last for several evaluations.
 const FOR: &str = "6s";
@@ -31,17 +32,17 @@ const RELEASES: [(&str, &str, &str, &[&str]); 2] = [
     ),
 ];
 
-/// The elements of a JSON array; none for any other value.
+/// Returns the elements of a JSON array, or an empty slice for any other value.
 pub fn elements(list: &Value) -> &[Value] {
     list.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-/// A JSON string; empty for any other value.
+/// Returns a JSON string's text, or `""` for any other value.
 pub fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The body of an HTTP response, whatever its status.
+/// Runs curl and returns the response body, regardless of status.
 pub fn curl(arguments: &[&str]) -> Result<String> {
     let options = [
         "--silent",
@@ -54,7 +55,7 @@ pub fn curl(arguments: &[&str]) -> Result<String> {
     run(Command::new("curl").args(options).args(arguments))
 }
 
-/// The objects of one kind that both charts render.
+/// Returns the objects of `kind` that the two charts render.
 pub fn rendered(cluster: &Kubernetes, kind: &str) -> Result<Vec<Value>> {
     let mut objects = Vec::new();
     for (release, name, namespace, values) in RELEASES {
@@ -70,20 +71,21 @@ pub fn rendered(cluster: &Kubernetes, kind: &str) -> Result<Vec<Value>> {
     Ok(objects)
 }
 
-/// A running Prometheus; it ends when this is dropped.
+/// A Prometheus process, stopped on drop.
 pub struct Prometheus<'a> {
     cluster: &'a Kubernetes,
     monitors: Vec<Value>,
     /// Targets that are not pods.
     extra_targets: Vec<Value>,
     address: String,
-    // The process ends before its files go.
+    // Declared before `dir`, so that the process stops before its files are deleted.
     _process: Process,
     dir: TempDir,
 }
 
 impl<'a> Prometheus<'a> {
-    /// Starts it and waits until it scrapes every pod and the `extra_targets`, which are target groups of a file discovery.
+    /// Starts Prometheus and waits until it scrapes every pod and `extra_targets`, which are file
+    /// discovery target groups.
     pub fn start(cluster: &'a Kubernetes, extra_targets: Vec<Value>) -> Result<Prometheus<'a>> {
         let dir = tempfile::tempdir()?;
         let mut groups = Vec::new();
@@ -132,7 +134,7 @@ impl<'a> Prometheus<'a> {
         Ok(prometheus)
     }
 
-    /// Tells Prometheus which pods exist, and returns all its target groups.
+    /// Writes the current pods to the discovery file, and returns all target groups.
     pub fn discover(&self) -> Result<Vec<Value>> {
         let mut targets = self.extra_targets.clone();
         for monitor in &self.monitors {
@@ -169,7 +171,7 @@ impl<'a> Prometheus<'a> {
     }
 }
 
-/// The target that a PodMonitor makes of a running pod.
+/// Returns the scrape target that a PodMonitor derives from a running pod.
 fn target(monitor: &Value, pod: &Value) -> Option<Value> {
     if pod["status"]["phase"] != "Running" {
         return None;

@@ -1,4 +1,4 @@
-//! The alerts of both charts, from their rules.
+//! Generates the alerts reference from the rules of both charts.
 
 use std::fs;
 use std::path::Path;
@@ -58,7 +58,7 @@ pub fn page(root: &Path) -> Result<String> {
     Ok(page)
 }
 
-/// A summary as it reads without an alert: `{{ $labels.pod }}` is a pod.
+/// Replaces templates such as `{{ $labels.pod }}` with the label name in italics.
 fn render_summary(summary: &str) -> String {
     let mut text = String::new();
     let mut rest = summary;

@@ -1,4 +1,4 @@
-//! Every command with its flags, from what the programs parse their command lines with; and the exit codes.
+//! Generates the reference of commands, flags and exit codes from the clap definitions.
 
 use clap::{Arg, Command, CommandFactory};
 
@@ -20,7 +20,7 @@ mod operator;
 mod exit_code;
 
 const COLUMNS: [&str; 4] = ["flag", "variable", "default", "meaning"];
-/// Flags that so many commands have are listed once.
+/// A flag shared by at least this many commands is listed only once.
 const SHARED_FLAG_THRESHOLD: usize = 6;
 
 pub fn page() -> String {
@@ -90,7 +90,8 @@ fn about(command: &Command) -> String {
         .unwrap_or_default()
 }
 
-/// What `shared` holds, once each, with the flags of the program itself and a variable that is no flag.
+/// Returns the deduplicated `shared` rows, plus the global flags and `POSTROAD_LOG`, which has no
+/// flag.
 fn common(program: &Command, shared: &[Vec<Vec<String>>]) -> Vec<Vec<String>> {
     let mut rows: Vec<Vec<String>> = shared.iter().flatten().cloned().collect();
     rows.extend(flags(program));
@@ -105,7 +106,7 @@ fn common(program: &Command, shared: &[Vec<Vec<String>>]) -> Vec<Vec<String>> {
     rows
 }
 
-/// The commands below this one that do something, with their whole names.
+/// Recursively collects the runnable commands with their full names.
 fn collect<'a>(command: &'a Command, name: String, into: &mut Vec<(String, &'a Command)>) {
     for below in command.get_subcommands() {
         collect(below, format!("{name} {}", below.get_name()), into);
@@ -115,7 +116,7 @@ fn collect<'a>(command: &'a Command, name: String, into: &mut Vec<(String, &'a C
     }
 }
 
-/// A row for each argument that people may use, by name.
+/// Returns one row per visible argument, sorted by name.
 fn flags(command: &Command) -> Vec<Vec<String>> {
     let shown = command
         .get_arguments()
@@ -150,7 +151,7 @@ fn row(argument: &Arg) -> Vec<String> {
         .get_help()
         .map(ToString::to_string)
         .unwrap_or_default();
-    // Where the default is no fixed value, the text ends with it.
+    // A computed default is documented at the end of the help text.
     let (mut meaning, documented_default) = match help.split_once(" [default: ") {
         Some((meaning, default)) => (
             meaning.to_owned(),

@@ -1,4 +1,4 @@
-//! Conditions and reasons, from the operator's table; which kind has which, from the definitions.
+//! Generates the conditions reference from the operator's table and the CRDs.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use super::{page_header, sort, table};
 #[path = "../../../../operator/src/conditions/table.rs"]
 mod operator;
 
-/// How the description of `status.conditions` begins in each kind.
+/// Prefix of the description of `status.conditions` in each CRD.
 const CONDITIONS_PREFIX: &str = "Conditions: ";
 
 pub fn page() -> Result<String> {
@@ -67,7 +67,7 @@ pub fn page() -> Result<String> {
     Ok(page)
 }
 
-/// The kinds that have each condition, as their definitions say.
+/// Maps each condition type to the kinds whose CRD lists it.
 fn kinds() -> Result<BTreeMap<String, Vec<String>>> {
     let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for crd in resource::crds() {

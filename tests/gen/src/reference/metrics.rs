@@ -1,8 +1,8 @@
-//! Every metric, from the tables that `/metrics` has its texts from.
+//! Generates the metrics reference from the tables that also supply the `/metrics` help texts.
 
 use super::{page_header, sort, table};
 
-/// Names, labels with their values, and meanings of one type of metrics.
+/// Name, labels with their values, and description of each metric of one type.
 type Metrics = &'static [(
     &'static str,
     &'static [(&'static str, &'static str)],
@@ -11,12 +11,12 @@ type Metrics = &'static [(
 
 /// The metrics of one crate.
 struct Source {
-    /// Who has them, for readers.
+    /// The component that exports the metrics, as shown on the page.
     component: &'static str,
-    /// Its directories in the tree.
+    /// Source directories that record the metrics.
     #[cfg_attr(not(test), allow(dead_code, reason = "a test reads its sources"))]
     paths: &'static [&'static str],
-    /// With the macro that counts them, which is also the name of their type.
+    /// The metrics by type. The type name is also the name of the recording macro.
     types: &'static [(&'static str, Metrics)],
 }
 
@@ -147,7 +147,7 @@ pub fn page() -> String {
     page
 }
 
-/// The last words of a name say it.
+/// Returns a metric's unit, derived from its name suffix.
 fn unit(name: &str) -> &'static str {
     const UNITS: [(&str, &str); 7] = [
         ("_timestamp_seconds", "seconds since 1970"),
@@ -170,7 +170,7 @@ mod tests {
 
     use super::*;
 
-    /// All sources below a directory but the table itself, as one text.
+    /// Appends all source files under `directory`, except `describe.rs`, to `into`.
     fn sources(directory: &Path, into: &mut String) {
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
@@ -182,7 +182,7 @@ mod tests {
         }
     }
 
-    /// What stands between the parenthesis that is open and its end.
+    /// Returns the text up to the parenthesis that closes an already open one.
     fn arguments(text: &str) -> &str {
         let mut depth = 1;
         let end = text.find(|c| {
@@ -226,7 +226,7 @@ mod tests {
             for path in *paths {
                 sources(&root.unwrap().join(path), &mut text);
             }
-            // This one is written without a macro.
+            // This metric is recorded without a macro.
             let mut counted = BTreeSet::from([postroad::CPU_SECONDS.0]);
             for kind in ["counter", "gauge", "histogram"] {
                 for call in text.split(&format!("{kind}!(")).skip(1).map(arguments) {
@@ -249,7 +249,7 @@ mod tests {
                         .split("=>")
                         .filter_map(|before| before.rsplit('"').nth(1));
                     let used: BTreeSet<&str> = used.take(rest.matches("=>").count()).collect();
-                    // Labels that come as one value are not read here.
+                    // Labels passed as a single value cannot be checked here.
                     if used != known && !rest.contains("&labels") {
                         wrong.push(format!(
                             "{of}: {name} has the labels {used:?}, not {known:?}"

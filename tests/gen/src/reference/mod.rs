@@ -1,4 +1,4 @@
-//! The pages of `docs/reference`: each is printed from the table or the definitions that the programs use.
+//! Generates the pages of `docs/reference` from the tables and definitions that the programs use.
 
 mod alerts;
 mod commands;
@@ -29,7 +29,8 @@ pub fn pages(root: &Path) -> Result<Vec<GeneratedFile>> {
     ])
 }
 
-/// The beginning of a page: a hidden comment that names the source file, the title, and an introduction.
+/// The beginning of a page: a hidden comment that names the source file, the title, and an
+/// introduction.
 fn page_header(source: &str, title: &str, about: &str) -> String {
     format!("<!-- Written by `cargo run -p gen` from {source}. -->\n\n# {title}\n\n{about}\n")
 }
@@ -42,7 +43,7 @@ fn sort(rows: &mut [Vec<String>]) {
     });
 }
 
-/// A table; what breaks a cell is replaced.
+/// Renders a Markdown table, escaping pipes and replacing newlines in cells.
 fn table(columns: &[&str], rows: &[Vec<String>]) -> String {
     let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
     let head: Vec<String> = columns.iter().map(|name| (*name).to_owned()).collect();

@@ -1,4 +1,4 @@
-//! The replies of the SMTP server, from its table.
+//! Generates the SMTP replies reference from the server's reply table.
 
 use mail::Reply;
 use mail::code::REPLIES;

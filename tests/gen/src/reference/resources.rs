@@ -1,4 +1,4 @@
-//! Every field of every kind, from the definitions that the API server is given.
+//! Generates the resource field reference from the CRDs.
 
 use resource as r;
 use schemars::{JsonSchema, generate::SchemaSettings};
@@ -7,9 +7,9 @@ use serde_json::{Map, Value};
 use super::{page_header, table};
 
 const COLUMNS: [&str; 5] = ["field", "type", "default", "limits", "meaning"];
-/// The operator writes these: what may stand there matters to nobody who reads them.
+/// Status tables omit defaults and limits, because only the operator writes status.
 const STATUS_COLUMNS: [&str; 3] = ["field", "type", "meaning"];
-/// The same in each kind, and listed once.
+/// Path of the condition fields, which all kinds share and which are listed once.
 const CONDITIONS: &str = "status.conditions[]";
 
 pub fn page() -> String {
@@ -65,7 +65,8 @@ fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or("")
 }
 
-/// The schemas of `spec` and `status` as they are derived: definitions for the API server do not say what single words mean.
+/// Returns the derived schemas of `spec` and `status`. Unlike the CRDs, they describe individual
+/// enum values.
 fn types(kind: &str) -> [Value; 2] {
     fn schema<T: JsonSchema>() -> Value {
         let generator = SchemaSettings::draft2020_12().into_generator();
@@ -96,7 +97,8 @@ fn types(kind: &str) -> [Value; 2] {
     }
 }
 
-/// One row for each field below `path`. `derived` is what `types` has for the same place in `root`.
+/// Appends one row per field under `path`. `derived` is the matching node of `root`, the schema
+/// from `types`.
 fn fields(rows: &mut Vec<Vec<String>>, path: &str, schema: &Value, derived: &Value, root: &Value) {
     let empty = Map::new();
     let required = schema["required"].as_array();
@@ -138,7 +140,7 @@ fn fields(rows: &mut Vec<Vec<String>>, path: &str, schema: &Value, derived: &Val
     }
 }
 
-/// What a schema refers to; of one that may be absent, what it is when it is there.
+/// Follows `$ref` links and unwraps optional schemas.
 fn resolve<'a>(schema: &'a Value, root: &'a Value) -> &'a Value {
     if let Some(name) = schema["$ref"].as_str() {
         let at = name.trim_start_matches('#');

@@ -24,17 +24,17 @@ use tokio_util::sync::CancellationToken;
 use names::Zone;
 pub use record::{AcceptedRecipient, Connection, Record};
 
-/// Addresses of a host that is named after its domain: enough for a sender to have a second choice.
+/// Number of addresses of a per-domain MX host. Two give the sender a fallback.
 const OWN_HOST_ADDRESSES: usize = 2;
-/// Connections that wait for a host that was away to accept them: more than any test opens at once.
+/// Listen backlog for a host that starts listening late. Exceeds what any test opens at once.
 const BACKLOG: u32 = 1024;
 
-/// A point of a session at which a behaviour is asked.
+/// A point in an SMTP session at which the provider's behaviour is consulted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// A connection was accepted.
     Greeting {
-        /// Connections to all hosts of the provider, with this one.
+        /// Open connections to all of the provider's hosts, including this one.
         open: usize,
     },
     /// A MAIL command.
@@ -46,12 +46,13 @@ pub enum Step {
     Message,
 }
 
-/// What a behaviour decides.
+/// The provider's response to a session step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// The usual positive reply.
     Take,
-    /// This reply, without its last line end. A 421 or a refused greeting also ends the connection.
+    /// Send this reply, given without the final CRLF. A 421 or a rejected greeting also closes the
+    /// connection.
     Refuse(&'static str),
     /// The connection ends without a reply.
     HangUp,
@@ -65,24 +66,26 @@ pub type Behaviour = Box<dyn FnMut(Step, Instant) -> Answer + Send>;
 pub enum Mx {
     /// Every domain has these hosts, with equal preference and one address each.
     Shared(Vec<String>),
-    /// Every domain has one host of its own below this suffix. All these hosts have the same addresses.
+    /// Every domain has one host of its own below this suffix. All these hosts have the same
+    /// addresses.
     PerDomain(String),
 }
 
-/// How a provider is named and how it answers.
+/// The name and behaviour of a fake mailbox provider.
 pub struct Script {
-    /// Its domains are `NAME.test` and all below it.
+    /// The provider hosts `NAME.test` and its subdomains.
     pub name: String,
-    /// Its hosts.
+    /// The provider's MX hosts.
     pub mx: Mx,
-    /// Before the reply to a final dot.
+    /// Delay before the reply to a final dot.
     pub delay: Duration,
-    /// What it refuses.
+    /// Decides which steps to reject.
     pub behaviour: Behaviour,
 }
 
 impl Script {
-    /// A provider that takes everything at once, at two hosts below [`Script::suffix`].
+    /// Returns a provider that accepts everything immediately, with two hosts under
+    /// [`Script::suffix`].
     pub fn new(name: &str) -> Script {
         let host = |number: u8| format!("mx{number}.{}", Script::suffix(name));
         Script {
@@ -93,7 +96,7 @@ impl Script {
         }
     }
 
-    /// What the host names of [`Script::new`] end in.
+    /// Returns the domain suffix of the host names that [`Script::new`] uses.
     pub fn suffix(name: &str) -> String {
         format!("{name}-mail.test")
     }
@@ -104,14 +107,14 @@ struct ProviderState {
     behaviour: Behaviour,
 }
 
-/// A provider that runs. All its hosts share one record and one behaviour.
+/// A running fake provider. All its hosts share one activity record and one behaviour.
 #[derive(Clone)]
 pub struct Provider {
-    /// As in its script.
+    /// The name from the provider's script.
     pub name: String,
     delay: Duration,
     state: Arc<Mutex<ProviderState>>,
-    /// Ends the time in which it is away.
+    /// Cancelled to make an offline provider start listening.
     start_listening: CancellationToken,
 }
 
@@ -120,50 +123,52 @@ impl Provider {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Looks at what it saw so far. All providers stand still meanwhile.
+    /// Calls a closure with the activity record. All providers are blocked meanwhile.
     pub fn read<T>(&self, look: impl FnOnce(&Record) -> T) -> T {
         look(&self.lock().record)
     }
 
-    /// A copy of what it saw so far.
+    /// Returns a copy of the activity record.
     pub fn record(&self) -> Record {
         self.read(Record::clone)
     }
 
-    /// How many messages it accepted, copies included.
+    /// Returns the number of accepted messages, including duplicates.
     pub fn delivered(&self) -> usize {
         self.read(|record| record.accepted.len())
     }
 
-    /// The provider that [`FakeInternet::start_without`] left out listens from now on.
+    /// Starts listening, for a provider that [`FakeInternet::start_without`] left offline.
     pub fn listen(&self) {
         self.start_listening.cancel();
     }
 }
 
-/// Providers and their name server. They answer until this is dropped.
+/// A set of fake providers and their name server. Stopped on drop.
 pub struct FakeInternet {
-    /// For `--resolver`.
+    /// The name server's address, for `--resolver`.
     pub resolver: SocketAddr,
     /// The port of all MX hosts, for `--smtp-port`.
     pub smtp_port: u16,
-    /// In the order of their scripts.
+    /// The providers, in the order of their scripts.
     pub providers: Vec<Provider>,
     _stop: oneshot::Sender<()>,
 }
 
 impl FakeInternet {
-    /// Starts them on free ports.
+    /// Starts the providers and name server on free ports.
     pub fn start(scripts: Vec<Script>) -> Result<FakeInternet> {
         FakeInternet::at(0, free_port()?, scripts)
     }
 
-    /// The same, but the hosts of the provider named `offline` refuse every TCP connection until [`Provider::listen`].
+    /// Like `start`, but the provider named `offline` refuses TCP connections until
+    /// [`Provider::listen`].
     pub fn start_without(scripts: Vec<Script>, offline: &str) -> Result<FakeInternet> {
         FakeInternet::open(0, free_port()?, scripts, Some(offline))
     }
 
-    /// Starts them on these ports, in the network namespace of the calling thread.
+    /// Starts the providers and name server on these ports, in the calling thread's network
+    /// namespace.
     pub fn at(dns_port: u16, smtp_port: u16, scripts: Vec<Script>) -> Result<FakeInternet> {
         FakeInternet::open(dns_port, smtp_port, scripts, None)
     }
@@ -178,7 +183,7 @@ impl FakeInternet {
             .with_context(|| format!("cannot bind the name server to port {dns_port}"))?;
         socket.set_nonblocking(true)?;
         let resolver = socket.local_addr()?;
-        // Another test process may have drawn the same port, but hardly the same network too.
+        // Use a random loopback subnet, in case another test process picked the same port.
         let network: u8 = rand::random_range(1..255);
         let (mut providers, mut zones, mut listeners) = (Vec::new(), Vec::new(), Vec::new());
         let mut bound = Vec::new();
@@ -203,7 +208,7 @@ impl FakeInternet {
             };
             for address in &addresses {
                 if offline == Some(provider.name.as_str()) {
-                    // Bound, so that nobody else takes the port meanwhile.
+                    // Bind without listening, to reserve the port.
                     let host = TcpSocket::new_v4()?;
                     host.bind(SocketAddr::from((*address, smtp_port)))
                         .with_context(|| format!("cannot bind {address}:{smtp_port}"))?;

@@ -1,5 +1,5 @@
-//! The name server of the scripted providers (RFC 1035, over UDP). It computes its answers, so domains cost no memory, and it
-//! asks nobody else: a name that is no provider's does not exist.
+//! The name server of the fake providers (RFC 1035, over UDP). Answers are computed, so domains use
+//! no memory. It does not recurse: other names get NXDOMAIN.
 
 use std::net::Ipv4Addr;
 
@@ -19,7 +19,7 @@ pub(super) struct Zone {
 }
 
 impl Zone {
-    /// The data of a name's records, and their type; `None` when the name is not this provider's.
+    /// Returns the type and data of a name's records, or `None` if the name is outside this zone.
     fn records(&self, name: &str) -> Option<(u16, Vec<Vec<u8>>)> {
         let mx = |host: &str| [vec![0, 10], encode_name(host)].concat();
         let a = |address: &Ipv4Addr| address.octets().to_vec();
@@ -54,7 +54,7 @@ pub(super) async fn serve(socket: UdpSocket, zones: Vec<Zone>) {
         if let Ok((length, from)) = socket.recv_from(&mut packet).await
             && let Some(answer) = answer(&packet[..length], &zones)
         {
-            // Who asked may be dead by now.
+            // The client may have exited.
             let _ = socket.send_to(&answer, from).await;
         }
     }

@@ -1,57 +1,57 @@
-//! What a scripted provider saw at all its hosts, and the figures that follow from it.
+//! The activity recorded by a fake provider across all its hosts, and derived statistics.
 
 use std::time::{Duration, Instant};
 
-/// One connection, refused ones too.
+/// One connection, whether accepted or rejected.
 #[derive(Clone, Debug)]
 pub struct Connection {
     /// When it was accepted.
     pub begun: Instant,
-    /// Just before the reply that closes it, or when the client was seen to be gone.
+    /// Set just before the closing reply, or when the client disconnects.
     pub ended: Option<Instant>,
-    /// The name in its EHLO; empty before that.
+    /// The client's EHLO name; empty before EHLO.
     pub ehlo_name: String,
 }
 
 /// One recipient of a message that was accepted.
 #[derive(Clone, Debug)]
 pub struct AcceptedRecipient {
-    /// Just before the 250.
+    /// Time just before the 250 reply.
     pub at: Instant,
-    /// The address.
+    /// The recipient address.
     pub to: String,
-    /// Who brought it (EHLO).
+    /// The client's EHLO name.
     pub ehlo_name: String,
 }
 
 impl AcceptedRecipient {
-    /// The id of a message of [`crate::process::Client`], which sends to `rID@`.
+    /// Returns the message ID used by [`crate::process::Client`], which sends to `rID@`.
     pub fn id(&self) -> Option<u64> {
         self.to.strip_prefix('r')?.split_once('@')?.0.parse().ok()
     }
 }
 
-/// Each list is in the order of time.
+/// A provider's recorded activity. Each list is chronological.
 #[derive(Clone, Debug, Default)]
 pub struct Record {
     /// All connections.
     pub connections: Vec<Connection>,
-    /// How many of them are open.
+    /// Number of open connections.
     pub open: usize,
-    /// The most that were open at once.
+    /// Peak number of concurrent connections.
     pub peak_open: usize,
-    /// When each MAIL command was read, refused ones too.
+    /// Arrival time of each MAIL command, including rejected ones.
     pub mails: Vec<Instant>,
-    /// What was accepted.
+    /// The accepted recipients.
     pub accepted: Vec<AcceptedRecipient>,
-    /// Each refusal that the behaviour gave, with its reply.
+    /// Time and reply of each scripted rejection.
     pub refusals: Vec<(Instant, &'static str)>,
     /// Connections that the behaviour ended without a reply.
     pub hang_ups: usize,
 }
 
 impl Record {
-    /// Counts a connection and gives its number.
+    /// Records a new connection and returns its index.
     pub(super) fn begin(&mut self, now: Instant) -> usize {
         self.open += 1;
         self.peak_open = self.peak_open.max(self.open);
@@ -63,7 +63,7 @@ impl Record {
         self.connections.len() - 1
     }
 
-    /// Ends a connection, unless it has ended.
+    /// Marks a connection as closed. Idempotent.
     pub(super) fn end(&mut self, number: usize, now: Instant) {
         let connection = &mut self.connections[number];
         if connection.ended.is_none() {
@@ -72,7 +72,7 @@ impl Record {
         }
     }
 
-    /// The most MAIL commands within one second, wherever that second begins.
+    /// Returns the peak number of MAIL commands in any sliding one-second window.
     pub fn peak_mails_per_second(&self) -> usize {
         let from = |(first, at): (usize, &Instant)| {
             let end = *at + Duration::from_secs(1);

@@ -1,4 +1,5 @@
-//! The SMTP side of a scripted provider, with PIPELINING (RFC 2920). Content is read and thrown away.
+//! The SMTP side of a scripted provider, with PIPELINING (RFC 2920). Content is read and thrown
+//! away.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::{AcceptedRecipient, Answer, Provider, Step};
 
-/// After a failed accept, which mostly means that the process has no file descriptor left.
+/// Pause after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 const EXTENSIONS: &str = "250-provider.test\r\n250-PIPELINING\r\n250-8BITMIME\r\n250-ENHANCEDSTATUSCODES\r\n250 SIZE 104857600";
 const OUT_OF_ORDER: &str = "503 5.5.1 Bad sequence of commands";
@@ -27,7 +28,7 @@ pub(super) async fn listen(listener: TcpListener, provider: Provider) {
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        // A connection that was closed before this one came is to be seen as closed first.
+        // Yield, so that earlier disconnects are recorded before this connection.
         tokio::task::yield_now().await;
         let number = provider.lock().record.begin(Instant::now());
         let open = provider.read(|record| record.open);
@@ -39,7 +40,8 @@ pub(super) async fn listen(listener: TcpListener, provider: Provider) {
             recipients: None,
             delivered: 0,
         };
-        // Here, so that a refused connection does not count against the next one.
+        // Decide before spawning, so that a rejected connection does not count against the next
+        // one.
         let greeting = match session.refusal(Step::Greeting { open }) {
             Some((text, _)) => {
                 session.end();
@@ -48,7 +50,7 @@ pub(super) async fn listen(listener: TcpListener, provider: Provider) {
             None => keep_open("220 provider.test ESMTP"),
         };
         tokio::spawn(async move {
-            // A connection that breaks is the client's business.
+            // Connection errors are the client's concern.
             let _ = session.run_dialogue(greeting).await;
             session.end();
         });
@@ -60,7 +62,7 @@ struct Session {
     number: usize,
     stream: BufReader<TcpStream>,
     ehlo_name: String,
-    /// Of the transaction, while there is one.
+    /// Recipients of the current transaction, if any.
     recipients: Option<Vec<String>>,
     delivered: usize,
 }
@@ -70,7 +72,7 @@ impl Session {
         self.provider.lock().record.end(self.number, Instant::now());
     }
 
-    /// Asks the behaviour, and writes down what it refuses.
+    /// Consults the behaviour, and records and returns any rejection.
     fn refusal(&self, step: Step) -> Option<Reply> {
         let mut guard = self.provider.lock();
         let (state, now) = (&mut *guard, Instant::now());
@@ -100,11 +102,12 @@ impl Session {
                 self.end();
                 self.stream.write_all(out.as_bytes()).await?;
                 self.stream.shutdown().await?;
-                // Closing with unread commands would reset the connection, and the reply could be lost.
+                // Closing with unread commands would reset the connection, and the reply could be
+                // lost.
                 tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await?;
                 return Ok(());
             }
-            // The replies to a group of commands leave together.
+            // Send the replies to pipelined commands together.
             let wants_content = text.is_some_and(|text| text.starts_with("354"));
             if wants_content || self.stream.buffer().is_empty() {
                 self.stream.write_all(out.as_bytes()).await?;

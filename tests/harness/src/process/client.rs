@@ -1,5 +1,5 @@
-//! The client: sends messages with an id each over several connections, each again until it got 250, as a mail server
-//! would, and writes down what came of every attempt.
+//! An SMTP load generator. Sends numbered messages over several connections, retries each until it
+//! gets 250, and records every attempt.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -12,36 +12,37 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-/// Before a message is sent again.
+/// Delay before retrying a message.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// The edge gives up on the queue after 120 s; who waits for less would not hear it.
+/// Timeout for one attempt. Must exceed the 120 s after which the edge gives up on the queue.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(150);
-/// Messages on one connection.
+/// Maximum messages per connection.
 const MESSAGES_PER_CONNECTION: usize = 50;
 
-/// What came of an attempt.
+/// The outcome of a submission attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// 250 after the final dot: from here on it must not be lost.
+    /// 250 after the final dot. The message must not be lost.
     Acked,
-    /// A reply that says no, with the whole of it.
+    /// Rejected with this reply.
     Refused(String),
-    /// The connection ended before the final dot: nothing can have come of it.
+    /// The connection closed before the final dot, so the message was not accepted.
     Broken,
-    /// The connection ended after the final dot was sent: nobody knows.
+    /// The connection closed after the final dot, so the message may have been accepted.
     Unknown,
 }
 
-/// One attempt to hand a message over.
+/// One attempt to submit a message.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// When the final dot was sent, or the attempt began when it was not.
+    /// When the final dot was sent, or the start of the attempt if it was not.
     pub begun: Instant,
     /// When it ended.
     pub ended: Instant,
-    /// How.
+    /// The attempt's outcome.
     pub outcome: Outcome,
-    /// The id in the 250: this very message of ours must arrive, not only a copy of another attempt.
+    /// The queue ID from the 250 reply. This exact message must arrive; a copy from another attempt
+    /// does not count.
     pub queued_as: Option<String>,
 }
 
@@ -70,7 +71,7 @@ impl Ledger {
         self.acked.fetch_add(u64::from(acked), Ordering::SeqCst);
     }
 
-    /// Messages that got 250.
+    /// Returns the number of messages that got 250.
     pub fn acked(&self) -> u64 {
         self.acked.load(Ordering::SeqCst)
     }
@@ -80,7 +81,7 @@ impl Ledger {
         self.lock().clone()
     }
 
-    /// Refusals so far, each text with its count.
+    /// Returns the count of each rejection text.
     pub fn refusals(&self) -> BTreeMap<String, usize> {
         let mut all = BTreeMap::new();
         for attempt in self.lock().values().flatten() {
@@ -91,7 +92,8 @@ impl Ledger {
         all
     }
 
-    /// The longest time within `[from, to]` in which no message at all got 250, up to the last that ever did.
+    /// Returns the longest interval in `[from, to]` without a 250, ignoring time after the last
+    /// 250.
     pub fn longest_ack_gap(&self, from: Instant, to: Instant) -> Duration {
         let attempts = self.lock();
         let acked = attempts.values().flatten();
@@ -106,7 +108,7 @@ impl Ledger {
         at.windows(2).map(|w| w[1] - w[0]).max().unwrap_or_default()
     }
 
-    /// The longest that one message waited for its 250, of those answered within `[from, to]`.
+    /// Returns the longest wait for a 250 among messages acknowledged in `[from, to]`.
     pub fn longest_wait(&self, from: Instant, to: Instant) -> Duration {
         let attempts = self.lock();
         let of = |a: &&Attempt| a.outcome == Outcome::Acked && a.ended >= from && a.ended <= to;
@@ -115,27 +117,27 @@ impl Ledger {
     }
 }
 
-/// What a client sends.
+/// The workload that a client sends.
 #[derive(Clone)]
 pub struct Load {
-    /// The first id.
+    /// ID of the first message.
     pub first: u64,
-    /// How many messages.
+    /// Number of messages.
     pub count: u64,
-    /// Over how many connections.
+    /// Number of concurrent connections.
     pub connections: usize,
     /// The envelope sender.
     pub sender: String,
-    /// To which domains, in turn.
+    /// Recipient domains, used round-robin.
     pub domains: Vec<String>,
-    /// Octets of the smallest and the largest message.
+    /// Minimum and maximum message size, in bytes.
     pub size_range: (usize, usize),
-    /// Between two messages of one connection.
+    /// Pause between messages on one connection.
     pub pause: Duration,
 }
 
 impl Load {
-    /// So many messages of up to 10 KiB over ten connections.
+    /// Returns a load of `count` messages of up to 10 KiB, over ten connections.
     pub fn new(count: u64, domains: &[&str]) -> Load {
         Load {
             first: 0,
@@ -152,7 +154,7 @@ impl Load {
         &self.domains[id as usize % self.domains.len()]
     }
 
-    /// The octets of a message, always the same for an id.
+    /// Returns the content of a message, which is deterministic for each ID.
     pub fn message(&self, id: u64) -> Vec<u8> {
         let (least, most) = self.size_range;
         let hash = id.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -161,7 +163,7 @@ impl Load {
             "Subject: message {id}\r\nX-Id: {id}\r\nContent-Type: text/plain; charset=utf-8\r\n\r\n"
         )
         .into_bytes();
-        // Dots where SMTP doubles them, octets above 127, empty and long lines.
+        // Cover dot-stuffing, 8-bit bytes, empty lines and long lines.
         let lines = [
             "..\r\n".to_owned(),
             format!(".{hash:x} begins with a dot\r\n"),
@@ -180,11 +182,11 @@ impl Load {
     }
 }
 
-/// A client at work.
+/// A running load generator.
 pub struct Client {
-    /// What it wrote down.
+    /// The record of all attempts.
     pub ledger: Arc<Ledger>,
-    /// What it sends.
+    /// The workload being sent.
     pub load: Load,
     stop: Arc<AtomicBool>,
     tasks: JoinSet<()>,
@@ -223,7 +225,7 @@ impl Client {
         }
     }
 
-    /// Waits until so many messages got 250.
+    /// Waits until `count` messages have got 250.
     pub async fn wait_for_acks(&self, count: u64, within: Duration) -> Result<()> {
         let until = Instant::now() + within;
         while self.ledger.acked() < count {
@@ -246,7 +248,7 @@ impl Client {
         Ok(())
     }
 
-    /// Ends after what is under way.
+    /// Stops after the attempts in progress have finished.
     pub async fn stop(&mut self) {
         self.stop.store(true, Ordering::SeqCst);
         while self.tasks.join_next().await.is_some() {}
@@ -281,7 +283,7 @@ impl Worker {
                     connection = open;
                     break;
                 }
-                // The next edge, as the next MX.
+                // Fail over to the next edge, as a mail server would to the next MX.
                 self.at += 1;
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -297,7 +299,7 @@ impl Worker {
         }
     }
 
-    /// `Some` when it was acknowledged, with the connection when it may be used again.
+    /// Makes one attempt. Returns `Some` on 250, containing the connection if it can be reused.
     async fn attempt(
         &self,
         open: Option<Connection>,
@@ -343,7 +345,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// The inner error is what the other side said instead of taking the session.
+    /// Connects and sends EHLO. The inner error is the server's rejection.
     async fn open(edge: SocketAddr) -> Result<Result<Connection, String>> {
         let stream = TcpStream::connect(edge).await?;
         stream.set_nodelay(true)?;
@@ -365,8 +367,8 @@ impl Connection {
         Ok(Ok(connection))
     }
 
-    /// The id in the 250, or the reply that refuses. `dot` is called just before the first octet of the content's last piece
-    /// can leave.
+    /// Sends a message and returns the queue ID from the 250, or the rejection. Calls `dot` just
+    /// before writing the final dot.
     async fn send(
         &mut self,
         from: &str,
@@ -420,7 +422,7 @@ impl Connection {
     }
 }
 
-/// As it goes over the wire (RFC 5321 section 4.5.2), with the end.
+/// Returns the message with dot-stuffing and the terminating line (RFC 5321 section 4.5.2).
 fn dot_stuff(message: &[u8]) -> Vec<u8> {
     let mut wire = Vec::with_capacity(message.len() + 100);
     for line in message.split_inclusive(|b| *b == b'\n') {

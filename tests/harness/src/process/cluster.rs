@@ -22,33 +22,34 @@ use super::node::{Process, program};
 use crate::name_server;
 
 const CLUSTER: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a0a";
-/// How long a node may take to get ready: elections are over in two seconds, on a loaded machine in more.
+/// Timeout for a node to become ready. Elections take two seconds, or longer on a loaded machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(40);
-/// A queue is empty when it was seen so this many times in a row.
+/// Number of consecutive polls that must find the queue empty.
 const EMPTY_POLLS: usize = 4;
-/// Between two looks at something that is waited for.
+/// Poll interval while waiting for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What a cluster is made of.
+/// The layout and settings of a test cluster.
 #[derive(Clone)]
 pub struct Spec {
-    /// Queue nodes, from id 1.
+    /// Number of queue nodes. Their IDs start at 1.
     pub queues: u32,
-    /// Edges.
+    /// Number of edge nodes.
     pub edges: u32,
-    /// Delivery nodes.
+    /// Number of delivery nodes.
     pub deliveries: u32,
-    /// Further arguments, by the node's name (`queue-1`).
+    /// Extra command-line arguments by node name, such as `queue-1`.
     pub extra_args: BTreeMap<String, Vec<String>>,
-    /// Data directories that are not the usual ones, by the node's name.
+    /// Data directory overrides by node name.
     pub data: BTreeMap<String, PathBuf>,
-    /// Where the mail of a domain goes: domain, port on loopback.
+    /// Routes, as pairs of domain and loopback port.
     pub relays: Vec<(String, u16)>,
-    /// Shards of the queue.
+    /// Number of queue shards.
     pub shards: u32,
-    /// Nodes read no files: what is relayed is written to the queue ([`Cluster::postroad`]).
+    /// Nodes read their config from the queue instead of files. Write it with
+    /// [`Cluster::postroad`].
     pub config_from_queue: bool,
-    /// Queue nodes can be cut off from each other ([`Cluster::partition`]). Needs root.
+    /// Allows partitioning queue nodes with [`Cluster::partition`]. Requires root.
     pub partitionable: bool,
 }
 
@@ -76,7 +77,7 @@ impl Spec {
     }
 }
 
-/// A node with its place: what stays when its process dies.
+/// A node's launch settings, which outlive its process.
 struct NodeConfig {
     args: Vec<String>,
     log: PathBuf,
@@ -85,10 +86,10 @@ struct NodeConfig {
 
 /// The processes and their directories.
 pub struct Cluster {
-    // Before the directory, so that all are dead when it is removed.
+    // Declared before `dir`, so that all processes stop before it is deleted.
     running: BTreeMap<String, Process>,
     node_configs: BTreeMap<String, NodeConfig>,
-    /// Where each edge accepts mail.
+    /// The SMTP port of each edge.
     pub edges: Vec<u16>,
     clients: BTreeMap<u32, String>,
     initial: String,
@@ -103,7 +104,7 @@ impl Cluster {
         Cluster::start_without(spec, "nobody").await
     }
 
-    /// Starts all nodes but those whose name begins so.
+    /// Starts all nodes except those whose name starts with `prefix`.
     pub async fn start_without(spec: Spec, prefix: &str) -> Result<Cluster> {
         let mut cluster = Cluster::prepare(spec)?;
         let mut names = cluster.names("");
@@ -117,7 +118,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Directories, certificates, ports and resources of a cluster of which nothing runs.
+    /// Creates a cluster's directories, certificates, ports and resources without starting any
+    /// node.
     pub fn prepare(spec: Spec) -> Result<Cluster> {
         let dir = tempfile::tempdir()?;
         let mut cluster = Cluster {
@@ -252,24 +254,24 @@ spec: {limits: {connectionsPerSource: 1000}}
         self.spec.data.get(name).cloned().unwrap_or_else(usual)
     }
 
-    /// Names of all nodes whose name begins so.
+    /// Returns the names of the nodes that start with `prefix`.
     pub fn names(&self, prefix: &str) -> Vec<String> {
         let all = self.node_configs.keys();
         all.filter(|n| n.starts_with(prefix)).cloned().collect()
     }
 
-    /// Starts a node that does not run.
+    /// Starts a stopped node.
     pub fn spawn(&mut self, name: &str) -> Result<()> {
         self.spawn_program(name, program()?)
     }
 
-    /// The same with another program, such as that of an earlier release.
+    /// Like `spawn`, with another binary, such as an earlier release.
     pub fn spawn_program(&mut self, name: &str, program: &Path) -> Result<()> {
         let place = self.node_configs.get(name).context("no such node")?;
         let group = queue_id(name)
             .filter(|_| self.spec.partitionable)
             .map(|id| BASE_GID + id);
-        // Not as a flag, which an edge of the first release does not know.
+        // Use the environment, because first-release edges do not know the flag.
         let env = [("POSTROAD_RESOLVER", name_server::empty())];
         let process = Process::start_with(program, name, &place.args, &env, &place.log, group)?;
         self.running.insert(name.to_owned(), process);
@@ -283,7 +285,7 @@ spec: {limits: {connectionsPerSource: 1000}}
             .with_context(|| format!("{name} does not run"))
     }
 
-    /// Waits until a node says that it is ready.
+    /// Waits until a node's readiness check passes.
     pub async fn ready(&mut self, name: &str) -> Result<()> {
         let until = Instant::now() + READY_TIMEOUT;
         loop {
@@ -301,7 +303,7 @@ spec: {limits: {connectionsPerSource: 1000}}
         }
     }
 
-    /// Whether a node says that it is ready now.
+    /// Returns whether a node's readiness check passes.
     pub async fn is_ready(&self, name: &str) -> bool {
         let Some(place) = self.node_configs.get(name) else {
             return false;
@@ -310,26 +312,26 @@ spec: {limits: {connectionsPerSource: 1000}}
         answer.is_ok_and(|a| a.starts_with("HTTP/1.1 200"))
     }
 
-    /// All that a node ever said.
+    /// Returns a node's entire log, across restarts.
     pub fn full_log(&self, name: &str) -> Result<String> {
         let place = self.node_configs.get(name).context("no such node")?;
         Ok(std::fs::read_to_string(&place.log)?)
     }
 
-    /// What a node says of itself in numbers.
+    /// Returns a node's `/metrics` response.
     pub async fn metrics(&self, name: &str) -> Result<String> {
         let admin = self.node_configs.get(name).context("no such node")?.admin;
         http_get(admin, "/metrics").await
     }
 
-    /// `kill -9`.
+    /// Kills a node with SIGKILL.
     pub fn kill(&mut self, name: &str) -> Result<()> {
         self.process(name)?.kill()?;
         self.running.remove(name);
         Ok(())
     }
 
-    /// SIGTERM, and the wait for an orderly end.
+    /// Sends SIGTERM and waits for a clean exit.
     pub async fn terminate(&mut self, name: &str, within: Duration) -> Result<()> {
         let process = self.process(name)?;
         process.terminate()?;
@@ -343,7 +345,8 @@ spec: {limits: {connectionsPerSource: 1000}}
         Ok(())
     }
 
-    /// Cuts a queue node off from the other queue nodes, until the value is dropped; clients reach all of them.
+    /// Partitions a queue node from its peers until the returned guard is dropped. Clients still
+    /// reach every node.
     pub fn partition(&self, name: &str) -> Result<Partition> {
         ensure!(self.spec.partitionable, "the cluster was not made for this");
         let id = queue_id(name).with_context(|| format!("{name} is no queue node"))?;
@@ -357,14 +360,14 @@ spec: {limits: {connectionsPerSource: 1000}}
         Partition::isolate(BASE_GID + id, *port, &others)
     }
 
-    /// Fails when a node that should run does not.
+    /// Fails if any node has exited unexpectedly.
     pub fn check_all_running(&mut self) -> Result<()> {
         self.running
             .values_mut()
             .try_for_each(Process::check_running)
     }
 
-    /// Peaks of memory by node, octets.
+    /// Returns each node's peak memory, in bytes.
     pub fn memory_peaks(&self) -> Result<BTreeMap<String, u64>> {
         let running = self.running.iter();
         running
@@ -392,11 +395,12 @@ spec: {limits: {connectionsPerSource: 1000}}
         }))
     }
 
-    /// The queue node that leads most shards now.
+    /// Returns the queue node that leads the most shards.
     pub async fn busiest_leader(&self, admin: &QueueClient) -> Result<String> {
         let until = Instant::now() + READY_TIMEOUT;
         while Instant::now() < until {
-            // All shards, so that an election under way does not count as nobody's.
+            // Wait until every shard has a leader, so that a running election does not skew the
+            // count.
             let led = admin.view().leaders().into_iter().fold(
                 BTreeMap::<String, usize>::new(),
                 |mut led, (address, shards)| {
@@ -420,7 +424,7 @@ spec: {limits: {connectionsPerSource: 1000}}
         bail!("not every shard has a leader after {READY_TIMEOUT:?}")
     }
 
-    /// Messages in the queue.
+    /// Returns the number of queued messages.
     pub async fn queued(&self, admin: &QueueClient) -> Result<u64> {
         Ok(admin.admin().summary(10).await?.messages)
     }
@@ -435,8 +439,8 @@ spec: {limits: {connectionsPerSource: 1000}}
             .unwrap_or_default()
     }
 
-    /// Waits until the queue is empty. What waits because a next hop may have taken it already (its connection ended
-    /// after the final dot) is told to go on: nobody wants to wait half an hour here. Returns how many that were.
+    /// Waits until the queue is empty. Items whose connection broke after the final dot would wait
+    /// half an hour, so they are retried immediately. Returns how many items were retried.
     pub async fn wait_until_drained(
         &mut self,
         admin: &QueueClient,
@@ -446,7 +450,8 @@ spec: {limits: {connectionsPerSource: 1000}}
         let (mut unsure, mut empty) = (0, 0);
         loop {
             self.check_all_running()?;
-            // What is committed is counted once it is applied: one look may come before the last of it.
+            // Committed entries are counted only once applied, so a single poll may miss the
+            // latest.
             let summary = admin.admin().summary(10).await;
             empty = match summary.is_ok_and(|s| s.messages == 0) {
                 true => empty + 1,
@@ -459,7 +464,7 @@ spec: {limits: {connectionsPerSource: 1000}}
                 state: "Waiting".to_owned(),
                 ..ItemFilter::default()
             };
-            // Only when little is left: it is not the test that delivers.
+            // Force retries only when few items remain, so that the relay does the delivering.
             if let Ok((items, more)) = admin.admin().list(&filter, 500).await
                 && !more
             {

@@ -1,6 +1,7 @@
-//! Cutting one queue node off from the others, while their clients reach all of them: packet filter rules on loopback.
+//! Partitions one queue node from its peers with packet filter rules on loopback. Clients still
+//! reach every node.
 //!
-//! Each queue node of such a cluster runs under a group id of its own, by which the kernel knows whose packets it sees.
+//! Each queue node runs under its own GID, by which the rules identify its packets.
 
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -8,22 +9,22 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result, ensure};
 
-/// The first group id; nobody's on a usual machine.
+/// Base GID for queue nodes, normally unused on the host.
 pub const BASE_GID: u32 = 54_000;
 
 static NEXT_ID: AtomicU32 = AtomicU32::new(0);
 
-/// A node that is cut off; dropped, it is whole again.
+/// A network partition around one node. Healed on drop.
 pub struct Partition {
     table: String,
 }
 
 impl Partition {
-    /// Nothing passes between the node that runs under `group` and listens for its peers on `port`, and those that
-    /// listen on `others`. Needs root and the package nftables.
+    /// Drops all traffic between the node with GID `group` and peer port `port`, and the nodes on
+    /// ports `others`. Requires root and nftables.
     ///
     /// # Errors
-    /// What `nft` says.
+    /// Fails if `nft` fails.
     pub fn isolate(group: u32, port: u16, others: &[u16]) -> Result<Partition> {
         let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let table = format!("postroad_{}_{number}", std::process::id());

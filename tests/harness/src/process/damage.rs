@@ -1,4 +1,5 @@
-//! One queue node whose disk is damaged: what its start comes to, what it mends, which files it has.
+//! Helpers for tests that corrupt one queue node's disk: startup outcome, repaired entries and file
+//! listings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -8,24 +9,24 @@ use anyhow::{Result, bail, ensure};
 
 use super::{Client, Cluster, Load, Sink, Spec, judge};
 
-/// The node whose disk it is.
+/// The node whose disk is corrupted.
 pub const DAMAGED_NODE: &str = "queue-2";
-/// The others, which keep serving.
+/// The healthy nodes, which keep serving.
 pub const HEALTHY_NODES: [&str; 2] = ["queue-1", "queue-3"];
-/// For whatever is waited for.
+/// Timeout for all waits.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// The state is flushed every 2 s.
+/// Time after which the state is on disk. It is flushed every 2 s.
 pub const FLUSH_WAIT: Duration = Duration::from_secs(3);
-/// What a node that stays away says whatever was damaged: which one it is, and what to do.
+/// Phrases that every startup refusal must contain: the node's identity and the remedy.
 pub const REFUSAL_PHRASES: [&str; 2] = ["queue node 2 does not start", "new node id"];
 
-/// Between two looks.
+/// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// For an orderly end.
+/// Timeout for a graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A cluster with log segments of this size and mail that waits, all of it durable; then the node was stopped. There is one edge,
-/// and no delivery node runs.
+/// Starts a cluster with this segment size, queues `load` durably, then stops the node to be
+/// corrupted. One edge runs, and no delivery node.
 pub async fn fill_and_stop(
     sink: &Sink,
     segment_bytes: &str,
@@ -45,16 +46,16 @@ pub async fn fill_and_stop(
     Ok((cluster, client))
 }
 
-/// What a start came to.
+/// The outcome of starting a node.
 #[derive(Debug, PartialEq, Eq)]
 pub enum StartOutcome {
-    /// It takes part.
+    /// The node became ready.
     Ready,
-    /// It stays away, and this was the last thing that it said.
+    /// The node refused to start, with this last log line.
     Refused(String),
 }
 
-/// Starts the node and waits for one or the other.
+/// Starts the corrupted node and waits until it is ready or has exited.
 pub async fn start(cluster: &mut Cluster) -> Result<StartOutcome> {
     cluster.spawn(DAMAGED_NODE)?;
     let until = Instant::now() + WAIT_TIMEOUT;
@@ -77,18 +78,18 @@ pub async fn start(cluster: &mut Cluster) -> Result<StartOutcome> {
     }
 }
 
-/// Stops the node in order.
+/// Stops the corrupted node gracefully.
 pub async fn stop(cluster: &mut Cluster) -> Result<()> {
     cluster.terminate(DAMAGED_NODE, STOP_TIMEOUT).await
 }
 
-/// The end of what the node said.
+/// Returns the tail of the corrupted node's log.
 pub fn log_tail(cluster: &mut Cluster) -> String {
     let process = cluster.process(DAMAGED_NODE);
     process.map_or_else(|error| error.to_string(), |process| process.log_tail())
 }
 
-/// The others are ready.
+/// Waits until the healthy nodes are ready.
 pub async fn wait_for_healthy_nodes(cluster: &mut Cluster) -> Result<()> {
     for other in HEALTHY_NODES {
         cluster.ready(other).await?;
@@ -96,7 +97,8 @@ pub async fn wait_for_healthy_nodes(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The entries, by group and index, whose bodies a node fetched and wrote again, by what it said.
+/// Parses from a node's log the group and index of each entry whose body was repaired from another
+/// replica.
 pub fn repaired_entries(said: &str) -> BTreeSet<(u32, u64)> {
     let number = |line: &str, name: &str| {
         let (_, rest) = line.split_once(name)?;
@@ -114,7 +116,8 @@ pub fn repaired_entries(said: &str) -> BTreeSet<(u32, u64)> {
         .collect()
 }
 
-/// Waits until the bodies of these entries are written again, by what the node said since octet `from` of its log.
+/// Waits until the node's log, from byte offset `from`, shows that all `wanted` entries were
+/// repaired.
 pub async fn wait_until_repaired(
     cluster: &mut Cluster,
     from: usize,
@@ -136,7 +139,7 @@ pub async fn wait_until_repaired(
     }
 }
 
-/// Starts the delivery node: everything is delivered, octet for octet.
+/// Starts the delivery node and checks that all mail is delivered byte for byte.
 pub async fn deliver(cluster: &mut Cluster, clients: &[&Client], sink: &Sink) -> Result<()> {
     let admin = cluster.admin()?;
     cluster.spawn("delivery-1")?;
@@ -149,7 +152,7 @@ pub async fn deliver(cluster: &mut Cluster, clients: &[&Client], sink: &Sink) ->
     Ok(())
 }
 
-/// All files below, with their lengths.
+/// Recursively lists the files under `dir` with their sizes.
 pub fn all_files(dir: &Path) -> Result<BTreeMap<PathBuf, u64>> {
     let mut all = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {

@@ -1,4 +1,4 @@
-//! A small file system in a file, mounted by loop: what a full disk does can only be seen on a disk that is full.
+//! A small loop-mounted file system, for testing behaviour on a disk that is really full.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,30 +11,31 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Makes a file system of so many MiB under `dir` and mounts it. Root only.
+    /// Creates and mounts a file system of `mebibytes` under `dir`. Requires root.
     pub fn mount(dir: &Path, name: &str, mebibytes: u64) -> Result<SmallDisk> {
         let image = dir.join(format!("{name}.img"));
         let file = std::fs::File::create(&image)?;
         file.set_len(mebibytes << 20)?;
         let mount = dir.join(name);
         std::fs::create_dir_all(&mount)?;
-        // No blocks are kept back for root: the tests run as root, and would never see the disk full.
+        // Reserve no blocks for root. The tests run as root and would otherwise never see a full
+        // disk.
         let (image, at) = (path(&image)?, path(&mount)?);
         run("mkfs.ext4", &["-q", "-F", "-m", "0", image])?;
         run("mount", &["-o", "loop", image, at])?;
         Ok(SmallDisk { mount })
     }
 
-    /// Where it is mounted.
+    /// Returns the mount point.
     pub fn path(&self) -> &Path {
         &self.mount
     }
 
-    /// Takes every last block, as somebody else's log file would. Returns the file to remove.
+    /// Fills the disk with an unrelated file and returns the file's path.
     pub fn fill(&self) -> Result<PathBuf> {
         let file = self.mount.join("somebody-else");
         let to = format!("of={}", path(&file)?);
-        // dd ends with an error, because the disk is full: that is the point.
+        // dd is expected to fail once the disk is full.
         let _ = Command::new("dd")
             .args(["if=/dev/zero", &to, "bs=64k", "conv=fsync"])
             .output()?;
@@ -51,10 +52,10 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Whether tests on small disks are to run: `POSTROAD_SKIP_DISKS=1` leaves them out.
+/// Returns whether small-disk tests should run. `POSTROAD_SKIP_DISKS=1` skips them.
 ///
 /// # Panics
-/// They are, and this machine lets us mount none: a test that did nothing must not look as if it had passed.
+/// Panics if they are enabled but mounting fails, so that they cannot pass without running.
 pub fn can_mount() -> bool {
     if std::env::var_os("POSTROAD_SKIP_DISKS").is_some() {
         eprintln!("skipped: POSTROAD_SKIP_DISKS is set");

@@ -1,4 +1,4 @@
-//! Compares what got 250 with what arrived.
+//! Compares acknowledged messages with delivered ones.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -10,39 +10,39 @@ use mail::Digest;
 use super::client::{Attempt, Client, Outcome};
 use super::sink::{ReceivedMessage, Sink};
 
-/// A settle is flushed after 5 ms and waits for an election at most: a delivery node that lived longer than this after a
-/// next hop's 250 has no excuse for a second delivery.
+/// A settle is flushed within 5 ms, plus at most one election. If a delivery node lived longer than
+/// this after the next hop's 250, a duplicate is a bug.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
-/// What a process wrote into a socket before it was killed can be read so much later.
+/// How long after a process is killed its buffered socket data may still be read.
 const SOCKET_LAG: Duration = Duration::from_secs(2);
 
-/// The end of a delivery node that was killed.
+/// Records that a delivery node was killed.
 #[derive(Clone, Debug)]
 pub struct KilledNode {
-    /// What it called itself in EHLO.
+    /// The node's EHLO name.
     pub hostname: String,
-    /// When.
+    /// Time of the kill.
     pub at: Instant,
 }
 
-/// What came of the messages.
+/// Summary of what happened to a client's messages.
 #[derive(Debug, Default)]
 pub struct Tally {
     /// Messages that got 250.
     pub acked: usize,
-    /// Attempts whose fate the client never heard.
+    /// Attempts whose final reply the client never received.
     pub unknown: usize,
-    /// Copies that came because a client sent again after it lost a 250: the first window of SMTP.
+    /// Duplicates caused by the client resending after a lost 250.
     pub resent: usize,
-    /// Copies that came because a delivery node died between final dot and settle: the second window.
+    /// Duplicates caused by a delivery node dying between the final dot and the settle.
     pub redelivered: usize,
-    /// Got 250 and never arrived.
+    /// IDs of messages that got 250 but never arrived.
     pub lost: Vec<u64>,
-    /// Arrived with other octets than were sent.
+    /// Messages that arrived with altered content.
     pub damaged: Vec<String>,
-    /// Copies that neither window explains.
+    /// Duplicates explained by neither a lost 250 nor a killed node.
     pub unexplained: Vec<String>,
-    /// Refusals by text.
+    /// Count of each rejection text.
     pub refusals: BTreeMap<String, usize>,
 }
 
@@ -65,8 +65,8 @@ impl fmt::Display for Tally {
 }
 
 impl Tally {
-    /// `None` when every acknowledged message arrived as it was sent, every further copy has its reason, and nothing was
-    /// refused for good.
+    /// Describes the violation, if any: a lost or altered message, an unexplained duplicate, or a
+    /// permanent rejection.
     pub fn fault(&self) -> Option<String> {
         let clean = self.lost.is_empty() && self.damaged.is_empty() && self.unexplained.is_empty();
         if !clean {
@@ -84,7 +84,7 @@ impl Tally {
     }
 }
 
-/// Judges a client's messages.
+/// Compares a client's attempts with what the sinks received.
 pub fn judge(client: &Client, sinks: &[&Sink], killed: &[KilledNode]) -> Tally {
     let mut copies: HashMap<u64, Vec<ReceivedMessage>> = HashMap::new();
     for sink in sinks {
@@ -100,7 +100,8 @@ pub fn judge(client: &Client, sinks: &[&Sink], killed: &[KilledNode]) -> Tally {
         let own = copies.remove(&id).unwrap_or_default();
         tally_message(&mut tally, id, &attempts, &own, client, killed);
     }
-    // A client that was stopped sends no more; what it never sent cannot come. Ids of other clients are not its business.
+    // Remaining copies belong to other clients and are ignored. A stopped client sends nothing
+    // more.
     tally
 }
 
@@ -124,11 +125,12 @@ fn tally_message(
             Err(reason) => tally.damaged.push(format!("{id}: {reason}")),
         }
     }
-    // A copy of another attempt is no excuse for the one that got 250.
+    // The acknowledged message itself must arrive; a copy from another attempt does not count.
     let promised = attempts.iter().filter_map(|a| a.queued_as.as_ref());
     let missing = promised.filter(|ulid| !by_message.contains_key(*ulid));
     tally.lost.extend(missing.map(|_| id));
-    // Each transaction makes a message of ours: more of them than 250s are attempts whose reply was lost.
+    // Each transaction creates one queued message, so any beyond the 250s must come from lost
+    // replies.
     let resent = by_message.len().saturating_sub(1);
     if by_message.len() > acked + unknown {
         tally.unexplained.push(format!(
@@ -158,7 +160,7 @@ fn tally_message(
     }
 }
 
-/// The ULID in the trace field, when after that one field come just the octets that were sent.
+/// Checks that `sent` follows the `ReceiverStats` field unchanged, and returns the field's ULID.
 fn verify_copy(copy: &ReceivedMessage, sent: &[u8]) -> Result<String, String> {
     let part = |range: Range<usize>| {
         let part = copy

@@ -32,7 +32,7 @@ pub use cut::Partition;
 pub use judge::judge;
 pub use sink::{Sink, Verdict, VerdictFn};
 
-/// `full` where the environment says `SIZE=full`, else `small`, which is what CI has time for.
+/// Returns `full` if `SIZE=full` is set. Otherwise returns `small`, which fits CI's time budget.
 pub fn size<T>(small: T, full: T) -> T {
     match std::env::var("SIZE").is_ok_and(|size| size == "full") {
         true => full,

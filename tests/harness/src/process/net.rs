@@ -1,4 +1,4 @@
-//! Listening on loopback, and what a node answers over HTTP.
+//! Loopback listeners and a minimal HTTP client.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use free_port::free_port;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// What a node answers to GET.
+/// Sends a GET request to a loopback port and returns the raw response.
 pub(super) async fn http_get(port: u16, path: &str) -> Result<String> {
     let exchange = async {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await?;
@@ -21,7 +21,7 @@ pub(super) async fn http_get(port: u16, path: &str) -> Result<String> {
     tokio::time::timeout(Duration::from_secs(5), exchange).await?
 }
 
-/// Listens on a free port. Somebody may take one between the look and the bind: then it is another.
+/// Listens on a free port. Retries if another process takes the port before the bind.
 pub(super) async fn listen() -> Result<TcpListener> {
     for _ in 0..20 {
         match TcpListener::bind(("127.0.0.1", free_port()?)).await {

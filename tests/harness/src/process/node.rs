@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Of a log that is printed when a test fails, octets.
+/// Bytes of log tail printed when a test fails.
 const LOG_TAIL_BYTES: u64 = 12_000;
-/// Between two looks at whether a process ended.
+/// Poll interval while waiting for a process to exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A process that runs, or ran; killed when dropped.
+/// A node process, killed on drop.
 pub struct Process {
     name: String,
     child: Child,
@@ -24,7 +24,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a `postroad` program with these arguments, under this group id if there is one; its output is appended to `log`.
+    /// Starts a `postroad` binary, optionally under the GID `group`. Its output is appended to
+    /// `log`.
     pub fn start(
         program: &Path,
         name: &str,
@@ -35,7 +36,7 @@ impl Process {
         Process::start_with(program, name, args, &[], log, group)
     }
 
-    /// The same with these variables in its environment.
+    /// Like `start`, with extra environment variables.
     pub(super) fn start_with(
         program: &Path,
         name: &str,
@@ -70,7 +71,7 @@ impl Process {
         })
     }
 
-    /// How it ended, if it did.
+    /// Returns the exit status, if the process has exited.
     pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
         if self.ended.is_none() {
             self.ended = self.child.try_wait()?;
@@ -78,7 +79,7 @@ impl Process {
         Ok(self.ended)
     }
 
-    /// Ends it as a power switch would end the process: no handler runs, what it wrote stays in the page cache.
+    /// Sends SIGKILL. No handler runs, and written data stays in the page cache.
     pub fn kill(&mut self) -> Result<()> {
         if self.ended()?.is_none() {
             self.child.kill()?;
@@ -87,17 +88,17 @@ impl Process {
         Ok(())
     }
 
-    /// Asks it to leave.
+    /// Sends SIGTERM.
     pub fn terminate(&self) -> Result<()> {
         self.signal(Signal::TERM)
     }
 
-    /// Stops it in the middle of whatever it does (SIGSTOP): its sockets stay open and nobody answers on them.
+    /// Sends SIGSTOP. The process's sockets stay open but unresponsive.
     pub fn pause(&self) -> Result<()> {
         self.signal(Signal::STOP)
     }
 
-    /// Lets it go on (SIGCONT), with a clock that has jumped.
+    /// Sends SIGCONT. The process sees its clock jump forward.
     pub fn resume(&self) -> Result<()> {
         self.signal(Signal::CONT)
     }
@@ -107,17 +108,17 @@ impl Process {
         Ok(kill_process(pid, signal)?)
     }
 
-    /// Its process id.
+    /// Returns the process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// Memory that it has now, octets (VmRSS).
+    /// Returns the resident memory in bytes (`VmRSS`).
     pub fn memory(&self) -> Result<u64> {
         self.status_field("VmRSS:")
     }
 
-    /// Waits until it ends by itself.
+    /// Waits for the process to exit.
     pub async fn end(&mut self, within: Duration) -> Result<ExitStatus> {
         let until = Instant::now() + within;
         loop {
@@ -133,7 +134,7 @@ impl Process {
         }
     }
 
-    /// Fails when it ended by itself, with what it said last.
+    /// Fails, with the log tail, if the process has exited.
     pub fn check_running(&mut self) -> Result<()> {
         match self.ended()? {
             None => Ok(()),
@@ -141,7 +142,7 @@ impl Process {
         }
     }
 
-    /// The most memory that it had at once, octets (VmHWM).
+    /// Returns the peak resident memory in bytes (`VmHWM`).
     pub fn memory_peak(&self) -> Result<u64> {
         self.status_field("VmHWM:")
     }
@@ -153,7 +154,7 @@ impl Process {
         Ok(kib.context("it is in every status")?.parse::<u64>()? * 1024)
     }
 
-    /// The end of its log.
+    /// Returns the tail of the process's log.
     pub fn log_tail(&self) -> String {
         let mut text = Vec::new();
         if let Ok(mut file) = File::open(&self.log) {
@@ -180,8 +181,8 @@ impl Drop for Process {
     }
 }
 
-/// The program under test, of the profile that this test was built with; built when nobody did so before.
-/// `POSTROAD_BIN` names another.
+/// Returns the path of the `postroad` binary, building it with the test's profile if needed.
+/// `POSTROAD_BIN` overrides it.
 pub fn program() -> Result<&'static Path> {
     static PROGRAM: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let found = PROGRAM.get_or_init(|| build().map_err(|error| format!("{error:#}")));

@@ -1,12 +1,12 @@
-//! What stands where in a segment of the log, for tests that damage it. Reads the format as it is on disk (see
-//! `wal::record`) without believing any of the program's own code.
+//! Locates records in log segments, for corruption tests. Parses the on-disk format (see
+//! `wal::record`) independently of the code under test.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
 const BLOCK: usize = 4096;
-/// Octets of a record's header; the payload follows.
+/// Size of a record header in bytes. The payload follows.
 pub const HEADER_BYTES: usize = 48;
 
 /// A record of a segment.
@@ -14,40 +14,44 @@ pub const HEADER_BYTES: usize = 48;
 pub struct Record {
     /// The segment's file.
     pub file: PathBuf,
-    /// Its kind as a number: 1 ENTRY, 2 HARDSTATE, 3 STATE, 6 RELOCATED_BODY, 7 DURABLE_MARK, 9 BATCH_END. There are no others:
-    /// 4 and 5 are kept for cuts of the log's end and for snapshots, 8 for nothing, and no program ever wrote one.
+    /// The record type: 1 `ENTRY`, 2 `HARDSTATE`, 3 `STATE`, 6 `RELOCATED_BODY`, 7 `DURABLE_MARK`,
+    /// 9 `BATCH_END`. Types 4 (truncation), 5 (snapshot) and 8 are reserved and have never been
+    /// written.
     pub kind: u8,
-    /// What the log calls the replica that it is of.
+    /// The log's identifier for the replica that wrote the record.
     pub group: u32,
     /// Raft index.
     pub index: u64,
-    /// Of the header, in the file.
+    /// File offset of the record header.
     pub offset: usize,
-    /// Octets of the payload.
+    /// Payload length in bytes.
     pub payload: usize,
 }
 
 impl Record {
-    /// The entry that it is of, as the program names it in its own log lines: group and index.
+    /// Returns the entry's group and index, as they appear in the node's log output.
     pub fn entry(&self) -> (u32, u64) {
         (self.group & 0xffff, self.index)
     }
 
-    /// An octet of the body in it, which has a hundred and more.
+    /// Returns a file offset inside the message body, which must have at least 100 bytes.
     pub fn body_offset(&self) -> usize {
         self.offset + HEADER_BYTES + self.payload - 100
     }
 
-    /// The collector wrote its segment, which is no part of the Raft log.
+    /// Returns whether the segment was written by the garbage collector, and so is not part of the
+    /// Raft log.
     pub fn is_collected(&self) -> bool {
         self.file.extension().is_none_or(|of| of != "g0")
     }
 }
 
-/// The records of all segments in a node's log, oldest segment first, those of the collector last.
+/// Returns the records of all segments of a node, oldest first, with the garbage collector's
+/// segments last.
 ///
 /// # Errors
-/// A segment cannot be read, or has a kind of record that is not known here: then nobody flips its octets yet.
+/// Fails if a segment is unreadable or has an unknown record type, which the corruption tests would
+/// not cover.
 pub fn records(data: &Path) -> Result<Vec<Record>> {
     let mut files: Vec<PathBuf> = std::fs::read_dir(data.join("log"))?
         .map(|entry| Ok(entry?.path()))
@@ -60,7 +64,7 @@ pub fn records(data: &Path) -> Result<Vec<Record>> {
     let mut all = Vec::new();
     for file in files {
         match read_segment(&file, &mut all) {
-            // A running node has collected it since the listing.
+            // A running node deleted the segment after it was listed.
             Err(_) if !file.exists() => {}
             result => result?,
         }
@@ -103,7 +107,7 @@ fn read_segment(file: &Path, all: &mut Vec<Record>) -> Result<()> {
     Ok(())
 }
 
-/// Turns over one bit of a file. Twice is as if nothing had been.
+/// Flips one bit of a file. A second call restores it.
 pub fn flip_bit(file: &Path, at: usize) -> Result<()> {
     use std::os::unix::fs::FileExt;
     let open = std::fs::File::options().read(true).write(true).open(file)?;

@@ -1,4 +1,4 @@
-//! The next hop: an SMTP server that keeps what it accepts.
+//! A fake next hop: an SMTP server that records what it accepts.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,27 +12,29 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-/// Of each message so many octets are kept: its header and a little more.
+/// Bytes stored per message: the header and a little more.
 const PREFIX_BYTES_MAX: usize = 2048;
 
-/// One message that was accepted; not all of it, for a test may let more pass than there is memory.
+/// Summary of an accepted message. The full content is not stored, because a test may send more
+/// than fits in memory.
 #[derive(Clone, Debug)]
 pub struct ReceivedMessage {
-    /// When; just before the 250.
+    /// Time just before the 250 reply.
     pub at: Instant,
-    /// Who brought it (EHLO).
+    /// The client's EHLO name.
     pub ehlo_name: String,
-    /// To whom.
+    /// The `RCPT` command lines.
     pub to: Vec<String>,
-    /// Its first octets, dots taken away.
+    /// The start of the content, with dot-stuffing removed.
     pub prefix: Vec<u8>,
-    /// Where its first header field is, or the second if the first is `Authentication-Results`.
+    /// Byte range of the first header field, or of the second if the first is
+    /// `Authentication-Results`.
     pub trace: Range<usize>,
-    /// How many octets come after that field, and their digest.
+    /// Length and digest of the content after the `trace` field.
     pub rest: (usize, Digest),
 }
 
-/// What to answer to a final dot.
+/// The reply to a final dot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
     /// 250.
@@ -41,7 +43,7 @@ pub enum Verdict {
     Defer,
 }
 
-/// Says what to answer to the final dot of the message with an id.
+/// Chooses the reply to the final dot, given the message ID.
 pub type VerdictFn = Box<dyn Fn(u64) -> Verdict + Send + Sync>;
 
 #[derive(Default)]
@@ -67,11 +69,11 @@ impl Shared {
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-/// A sink that listens until it is dropped.
+/// A recording SMTP server, stopped on drop.
 pub struct Sink {
     shared: Arc<Shared>,
     task: JoinHandle<()>,
-    /// Its port.
+    /// The listen port.
     pub port: u16,
 }
 
@@ -81,22 +83,23 @@ impl Sink {
         Sink::with(Box::new(|_| Verdict::Accept), Duration::ZERO).await
     }
 
-    /// Answers each message's final dot as `judge` says of its id, after `pause`.
+    /// Starts a sink that replies to each final dot after `pause`, as `judge` decides.
     pub async fn with(judge: VerdictFn, pause: Duration) -> Result<Sink> {
         Sink::listen(LOOPBACK, judge, pause, None).await
     }
 
-    /// Accepts everything at another of this machine's addresses.
+    /// Starts a sink on a local address that accepts everything.
     pub async fn at(address: IpAddr) -> Result<Sink> {
         Sink::listen(address, Box::new(|_| Verdict::Accept), Duration::ZERO, None).await
     }
 
-    /// Answers as `judge` says at another of this machine's addresses.
+    /// Starts a sink on a local address that replies as `judge` decides.
     pub async fn judging_at(address: IpAddr, judge: VerdictFn) -> Result<Sink> {
         Sink::listen(address, judge, Duration::ZERO, None).await
     }
 
-    /// Accepts everything but from who calls himself `host` in EHLO: he waits for the reply to his DATA for ever.
+    /// Starts a sink that accepts everything, but never replies to DATA from the client with EHLO
+    /// name `host`.
     pub async fn stalling(host: &str) -> Result<Sink> {
         let accept = Box::new(|_| Verdict::Accept);
         Sink::listen(LOOPBACK, accept, Duration::ZERO, Some(host.to_owned())).await
@@ -123,14 +126,14 @@ impl Sink {
         let task = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let shared = of.clone();
-                // A connection that breaks is the other side's business: the message stays there.
+                // After a connection error, the client still owns the message.
                 tokio::spawn(async move { serve_connection(stream, &shared).await.ok() });
             }
         });
         Ok(Sink { shared, task, port })
     }
 
-    /// What was accepted, by id.
+    /// Returns the accepted copies by message ID.
     pub fn copies(&self) -> HashMap<u64, Vec<ReceivedMessage>> {
         self.shared.lock().copies.clone()
     }
@@ -141,7 +144,7 @@ impl Sink {
         log.copies.get(&id).and_then(|c| c.first()).map(|c| c.at)
     }
 
-    /// When a message was told to come again.
+    /// Returns the times at which a message was deferred.
     pub fn deferred(&self, id: u64) -> Vec<Instant> {
         let log = self.shared.lock();
         log.deferred.get(&id).cloned().unwrap_or_default()
@@ -152,12 +155,12 @@ impl Sink {
         self.shared.lock().copies.len()
     }
 
-    /// Transactions that wait for the reply to DATA for ever.
+    /// Returns the number of transactions stalled at DATA.
     pub fn stalled(&self) -> usize {
         self.shared.lock().stalled
     }
 
-    /// What came and had no id: nobody sent it.
+    /// Returns the received messages without an `X-Id` field, which no test client sent.
     pub fn unidentified(&self) -> Vec<String> {
         self.shared.lock().unidentified.clone()
     }
@@ -197,7 +200,7 @@ async fn serve_connection(stream: TcpStream, shared: &Shared) -> Result<()> {
             }
             "DATA" if shared.stall.as_ref() == Some(&by) => {
                 shared.lock().stalled += 1;
-                // Until the other side is gone.
+                // Wait until the client disconnects.
                 while read.read_until(b'\n', &mut line).await? > 0 {}
                 return Ok(());
             }
@@ -272,7 +275,7 @@ async fn record_message(
     "250 2.0.0 taken\r\n"
 }
 
-/// Octets of the first header field, with the lines that it is folded into.
+/// Returns the byte length of the first header field, including continuation lines.
 fn first_field_len(bytes: &[u8]) -> usize {
     let mut lines = bytes.split_inclusive(|byte| *byte == b'\n');
     let first = lines.next().map_or(0, <[u8]>::len);

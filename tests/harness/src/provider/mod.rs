@@ -1,5 +1,6 @@
-//! A mail provider that takes mail only with OAuth 2.0 tokens, as Microsoft documents Exchange Online: a token endpoint and a submission
-//! server on loopback, under one certificate of their own. What it refuses may change while it runs. Its threads end with the process.
+//! A fake mail provider that requires OAuth 2.0, modelled on Microsoft's Exchange Online
+//! documentation. It runs a token endpoint and a submission server on loopback with one self-signed
+//! certificate. Its rules can change at runtime. Its threads run until the process exits.
 
 mod session;
 mod tokens;
@@ -17,19 +18,19 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 use session::{Action, Session};
 
-/// Who is silent for longer has gone.
+/// Read timeout for client connections.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How the provider behaves.
 #[derive(Clone, Debug)]
 pub struct Rules {
-    /// The secret of the application that may log in, whatever its id.
+    /// The accepted client secret, for any client ID.
     pub client_secret: String,
-    /// The mailbox that it may use.
+    /// The mailbox that the application may use.
     pub mailbox: String,
-    /// The token endpoint works; otherwise it says 503.
+    /// Whether the token endpoint works. If `false`, it responds with 503.
     pub issues_tokens: bool,
-    /// How long a token lives.
+    /// Token lifetime.
     pub token_life: Duration,
     /// The application has the permission `SMTP.SendAsApp`, with an administrator's consent.
     pub consent: bool,
@@ -50,7 +51,7 @@ impl Default for Rules {
     }
 }
 
-/// A message that the provider took.
+/// A message that the provider accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     /// The mailbox that was logged in to.
@@ -59,27 +60,27 @@ pub struct Message {
     pub from: String,
     /// RCPT TO.
     pub to: Vec<String>,
-    /// The message, lines ended by line feeds.
+    /// The content, with LF line endings.
     pub content: String,
 }
 
-/// The provider, as it runs.
+/// A running fake provider.
 #[derive(Debug)]
 pub struct Provider {
     /// Its certificate (PEM), for `localhost` and 127.0.0.1.
     pub certificate: String,
-    /// Where it takes mail, after STARTTLS.
+    /// Address of the submission server, which requires STARTTLS.
     pub smtp: SocketAddr,
-    /// Where it gives tokens, over HTTPS and at any path.
+    /// Address of the HTTPS token endpoint, which serves any path.
     pub tokens: SocketAddr,
     shared: Arc<SharedState>,
 }
 
 impl Provider {
-    /// Starts it. What it takes comes out of the channel.
+    /// Starts the provider. Accepted messages arrive on the returned channel.
     ///
     /// # Errors
-    /// An address that cannot be bound.
+    /// Fails if an address cannot be bound.
     pub fn start(smtp: &str, tokens: &str, rules: Rules) -> Result<(Provider, Receiver<Message>)> {
         let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
         let made = rcgen::generate_simple_self_signed(names)?;
@@ -107,17 +108,17 @@ impl Provider {
         Ok((provider, messages))
     }
 
-    /// How it behaves, to be changed.
+    /// Locks the rules for modification.
     pub fn rules(&self) -> MutexGuard<'_, Rules> {
         self.shared.rules()
     }
 }
 
-/// What both servers know.
+/// State shared by the token endpoint and the submission server.
 #[derive(Debug)]
 struct SharedState {
     rules: Mutex<Rules>,
-    /// Tokens, and when they end.
+    /// Issued tokens with their expiry times.
     issued: Mutex<HashMap<String, Instant>>,
     accepted: Sender<Message>,
     tls: Arc<ServerConfig>,
@@ -161,7 +162,7 @@ fn listen(
         for socket in listener.incoming().flatten() {
             let shared = Arc::clone(&shared);
             std::thread::spawn(move || {
-                // Who breaks a connection off is served no further, and others are.
+                // An error ends only this connection.
                 let _ = socket
                     .set_read_timeout(Some(READ_TIMEOUT))
                     .and_then(|()| serve(socket, &shared));
@@ -188,7 +189,7 @@ fn serve_smtp(mut socket: TcpStream, shared: &SharedState) -> io::Result<()> {
     Ok(())
 }
 
-/// Speaks SMTP until the client wants TLS (true) or goes.
+/// Runs the SMTP dialogue. Returns `true` on STARTTLS and `false` when the session ends.
 fn run_dialogue(
     stream: &mut (impl Read + Write),
     session: &mut Session,

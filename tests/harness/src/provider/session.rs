@@ -1,20 +1,20 @@
-//! The submission server of the provider: lines in, replies out. Its refusals are those that Microsoft documents.
+//! The fake provider's SMTP state machine. Its rejections are those that Microsoft documents.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
 use super::{Message, SharedState};
 
-/// What follows a line of the client.
+/// The server's action after a client line.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Its next line.
+    /// Read the next line without replying.
     ReadLine,
-    /// A reply.
+    /// Send this reply.
     Reply(String),
-    /// 220, and the handshake.
+    /// Reply 220 and start the TLS handshake.
     BeginTls,
-    /// 221.
+    /// Reply 221 and close.
     End,
 }
 
@@ -23,7 +23,7 @@ pub(super) enum Action {
 pub(super) struct Session {
     secured: bool,
     state: SessionState,
-    /// The token and the mailbox of who logged in.
+    /// Token and mailbox of the authenticated client.
     login: Option<(String, String)>,
     from: String,
     to: Vec<String>,
@@ -121,7 +121,7 @@ impl Session {
         }
     }
 
-    /// The token may end while a session stands.
+    /// Rechecks the token, which may expire during a session.
     fn is_logged_in(&self, shared: &SharedState) -> bool {
         self.login
             .as_ref()
@@ -174,7 +174,7 @@ impl Session {
         };
         match shared.accepted.send(message) {
             Ok(()) => reply_with("250 2.0.0 OK"),
-            // Nobody reads any more what was taken.
+            // The receiver of accepted messages was dropped.
             Err(_) => reply_with("432 4.3.2 STOREDRV.ClientSubmit; sender thread limit exceeded"),
         }
     }
@@ -184,7 +184,7 @@ fn reply_with(reply: &str) -> Action {
     Action::Reply(reply.into())
 }
 
-/// What stands between the angle brackets.
+/// Returns the address between the angle brackets.
 fn address(argument: &str) -> String {
     let (_, rest) = argument.split_once('<').unwrap_or_default();
     let (address, _) = rest.split_once('>').unwrap_or_default();

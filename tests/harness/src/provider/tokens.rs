@@ -1,4 +1,5 @@
-//! The token endpoint of the provider: OAuth 2.0 client credentials (RFC 6749 section 4.4), one request a connection.
+//! The token endpoint of the provider: OAuth 2.0 client credentials (RFC 6749 section 4.4), one
+//! request a connection.
 
 use std::io::{self, BufRead, Read};
 
@@ -6,10 +7,10 @@ use serde_json::json;
 
 use super::SharedState;
 
-/// A request is a few hundred octets long.
+/// Limit on the request body. Real requests have a few hundred bytes.
 const BODY_BYTES_MAX: u64 = 64 * 1024;
 
-/// Reads a request, and gives the whole answer.
+/// Reads a request and returns the complete HTTP response.
 pub(super) fn answer(stream: &mut impl BufRead, shared: &SharedState) -> io::Result<String> {
     let mut head = Vec::new();
     let mut line = String::new();

@@ -1,4 +1,5 @@
-//! The facts of version 4 on their way from an append to a delivery node: the head's digest, owners and DSN parameters.
+//! Checks that version 4 metadata gets from an append to a delivery node: the head's digest, owners
+//! and DSN parameters.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use queue::{MessageFacts, Owner};
 
 use super::shard::{Shard, body, message, reply};
 
-/// The first field of the body serves as its head.
+/// The message's first header field, used as its separately stored head.
 const HEAD: &[u8] = b"Subject: figures\r\n";
 
 fn message_with_head() -> MessageFacts {
@@ -26,14 +27,14 @@ fn message_with_head() -> MessageFacts {
     }
 }
 
-/// Flips a bit of the first octet.
+/// Flips a bit in the first byte.
 fn damaged(data: &[u8]) -> Bytes {
     let mut data = data.to_vec();
     data[0] ^= 1;
     data.into()
 }
 
-/// The head is checked before the log, whether the content comes with it or came in chunks.
+/// A corrupt head is rejected before it reaches the log, for both inline and chunked content.
 pub fn a_damaged_head_is_not_appended() {
     let message = message_with_head();
     let recipient = v1::RecipientFacts {
@@ -109,7 +110,8 @@ pub fn a_signature_belongs_to_message_principal_and_form() {
     assert!(!Arc::ptr_eq(&first, &second), "two forms share a signature");
 }
 
-/// The delivery node gets all four parameters for the next hop, and a report quotes ENVID and ORCPT.
+/// The delivery node gets all four DSN parameters for the next hop, and a bounce quotes ENVID and
+/// ORCPT.
 pub fn dsn_parameters_are_passed_on_and_reported() {
     let of_message = MessageDsn {
         returned: Some(ReturnContent::Header),

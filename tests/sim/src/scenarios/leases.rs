@@ -41,7 +41,7 @@ fn sending(now: Instant) -> (LeasedItems, ItemId) {
     (leased, item)
 }
 
-/// A slow answer to a keepalive does not postpone the fence.
+/// A slow keepalive response does not postpone the node's self-fencing deadline.
 pub fn a_keepalive_counts_from_when_it_was_sent() {
     let mut leases = Leases::new(KEEPALIVE_INTERVAL, 10);
     let mut leased = LeasedItems::new(FENCE_TIMEOUT);
@@ -82,7 +82,7 @@ pub fn a_keepalive_counts_from_when_it_was_sent() {
     );
 }
 
-/// An item that the queue takes back during DATA is not completed.
+/// An item whose lease is revoked during DATA gets no final dot.
 pub fn a_revoked_item_gets_no_final_dot() {
     let now = Instant::now();
     let (mut leased, item) = sending(now);
@@ -94,7 +94,8 @@ pub fn a_revoked_item_gets_no_final_dot() {
     );
 }
 
-/// The next grant may overtake the answer to a deferral.
+/// A new lease grant may arrive before the response to a deferral. That response must not end the
+/// new attempt.
 pub fn a_late_answer_leaves_the_next_attempt_alone() {
     let (mut leased, item) = sending(Instant::now());
     leased.begin_settle(item, false);
@@ -127,7 +128,7 @@ pub fn a_partly_delivered_item_is_settled() {
     );
 }
 
-/// An item that reaches a leaving node goes back under its grant, without an attempt.
+/// A node that is shutting down releases newly leased items without attempting them.
 pub fn a_leaving_node_hands_new_items_back() {
     let mut node = Delivery::new(1000, 1);
     let item = ItemId {

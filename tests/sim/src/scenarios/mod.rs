@@ -1,5 +1,6 @@
-//! Directed scenarios, for rules that random runs reach too rarely. Each drives the shipped cores and panics when its rule is broken.
-//! `tests/sim/tests/scenarios.rs` runs them as tests, and `mutants` runs them with planted bugs.
+//! Directed scenarios for rules that random runs rarely reach. Each drives the production state
+//! machines and panics if its rule is broken. `tests/sim/tests/scenarios.rs` runs them as tests,
+//! and `mutants` runs them with injected bugs.
 
 mod facts;
 mod leases;

@@ -1,4 +1,4 @@
-//! A provider that is away for more than an hour.
+//! Simulates a provider outage of more than an hour.
 
 use std::collections::BTreeMap;
 
@@ -12,27 +12,29 @@ use queue::{LeaseSessionId, LeaseToken, MessageFacts, RecipientResult, Rows, Set
 
 use super::shard::{Shard, message, reply};
 
-/// Six for each tenant and destination.
+/// Six messages for each pair of tenant and destination.
 const MESSAGES: usize = 48;
 const TENANTS: [&str; 2] = ["shop", "bank"];
 const DESTINATIONS: usize = 4;
-/// The destinations whose lanes the node parks. The hosts of the others are dialed in vain.
+/// Destinations whose lanes (per-tenant queues) the node suspends. Connections to the others fail.
 const PARKED: [&str; 2] = ["d2.example", "d3.example"];
 const OUTAGE_SECONDS: u32 = 65 * 60;
-/// In the middle of the outage, so that items are leased and come back after their notice too.
+/// Delay before a delay notification. It falls mid-outage, so items are also leased and deferred
+/// afterwards.
 const NOTICE_MS: u64 = 30 * 60 * 1000;
-/// How long a delivery node parks a lane.
+/// How long a delivery node suspends a lane.
 const PARKED_SECONDS: u32 = 600;
-/// How long this node leaves a destination alone after a failed dial.
+/// Backoff from a destination after a failed connection.
 const BACKOFF_SECONDS: u32 = 120;
-/// After the outage all mail is delivered within this: the longest delay for a host that was not reached, with its jitter.
+/// Deadline for delivery after the outage: the maximum backoff for an unreachable host, plus
+/// jitter.
 const RECOVERY_SECONDS: u32 = 67 * 60;
 
 /// A message with a sender of its own, to two recipients at one destination.
 fn mail_of(number: usize) -> MessageFacts {
     let mut facts = message(DESTINATIONS, 2);
     facts.items = vec![facts.items.swap_remove(number % DESTINATIONS)];
-    // The lowest octet of an id names its shard.
+    // The lowest byte of an ID selects its shard.
     facts.message = Ulid(facts.message.0 + ((number as u128) << 8));
     facts.tenant = TENANTS[number / DESTINATIONS % TENANTS.len()].into();
     facts.return_path = format!("s{number}@shop.example").into();
@@ -43,16 +45,16 @@ fn mail_of(number: usize) -> MessageFacts {
 struct World {
     shard: Shard,
     requests: u64,
-    /// Return path and recipient of all that was delivered, notices too.
+    /// Return path and recipient of every delivery, including delay notifications.
     delivered: Vec<(String, String)>,
-    /// By return path: how often the message was handed back with its lane parked.
+    /// Per return path, how often the message was released because its lane was suspended.
     parked: BTreeMap<String, u32>,
-    /// By return path: how often it was deferred after its sender had the notice.
+    /// Per return path, how often the message was deferred after its delay notification.
     deferred_after_notice: BTreeMap<String, u32>,
 }
 
 impl World {
-    /// One second, in which the node answers every handout.
+    /// Advances one second, in which the node handles every leased item.
     fn advance_one_second(&mut self, provider_down: bool) {
         for (_, outgoing) in std::mem::take(&mut self.shard.out.events) {
             let (Outgoing::Event(event) | Outgoing::Read { event, .. }) = outgoing;
@@ -113,7 +115,8 @@ impl World {
         });
     }
 
-    /// Gives all recipients one result, or hands the item back without one. Its credit goes back too.
+    /// Settles all recipients with `result`, or releases the item if it is `None`. Also returns the
+    /// item's credit.
     fn settle(&mut self, handout: &v1::Handout, result: Option<RecipientResult>) {
         let of = |one: &v1::HandoutRecipient| {
             result.clone().map(|result| RecipientResult {
@@ -142,7 +145,8 @@ impl World {
     }
 }
 
-/// Mail that is deferred or parked for more than an hour is delivered once, and each sender gets one delay notice.
+/// Mail that is deferred or parked for more than an hour is delivered once, and each sender gets
+/// one delay notice.
 pub fn an_outage_loses_nothing_and_is_told_once() {
     let mut shard = Shard::new(NEWEST, NEWEST);
     let retry = queue::retry::Policy {

@@ -1,4 +1,4 @@
-//! What a leader does with records: before their version, without room, and when they expire.
+//! Scenarios for key-value records: version gating, full disks and expiry.
 
 use bytes::Bytes;
 use leader::Answer;

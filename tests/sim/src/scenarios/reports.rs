@@ -1,4 +1,4 @@
-//! Which reports a sender gets, and when.
+//! Scenarios for which DSNs a sender gets, and when.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ fn with_notify_success(mut facts: MessageFacts) -> MessageFacts {
     with_ret(facts, ReturnContent::Header)
 }
 
-/// A report has the owner of its first recipient with a principal, or else of its first recipient.
+/// A DSN has the owner of its first recipient with a principal, or else of its first recipient.
 pub fn a_report_belongs_to_the_owner_of_its_recipients() {
     for (codes, expected) in [
         ([250, 250, 550], "relaying"),
@@ -68,7 +68,7 @@ pub fn ret_full_returns_the_content() {
     }
 }
 
-/// Recipients that do not fit into a report or a delay notice are named in the next one.
+/// Recipients that do not fit in one bounce or delay notification go into the next.
 pub fn many_recipients_take_several_reports() {
     for (code, named) in [(550, [250, 50]), (450, [200, 100])] {
         let mut shard = Shard::with_leased_message(message(3, 100));
@@ -80,7 +80,7 @@ pub fn many_recipients_take_several_reports() {
     }
 }
 
-/// While an item is still being tried, the report leaves thirty seconds after the first failure.
+/// While other items are still pending, a bounce is sent thirty seconds after the first failure.
 pub fn failures_are_gathered_for_thirty_seconds() {
     let mut shard = Shard::with_leased_message(message(3, 1));
     shard.settle_item(0, &reply(550));
@@ -96,7 +96,7 @@ pub fn failures_are_gathered_for_thirty_seconds() {
     );
 }
 
-/// When two leaders each compose a report on a recipient, only the first entry counts.
+/// If two leaders each compose a bounce for a recipient, only the first entry takes effect.
 pub fn a_stale_report_changes_nothing() {
     let mut shard = Shard::with_leased_message(message(2, 1));
     shard.settle_item(0, &reply(550));
@@ -110,7 +110,7 @@ pub fn a_stale_report_changes_nothing() {
     assert!(!shard.has(second), "the failure is reported twice");
 }
 
-/// A success that arrives after its lease cancels the report of a failure.
+/// A success that arrives after its lease has ended cancels the pending bounce.
 pub fn a_late_success_undoes_a_failure() {
     let mut shard = Shard::with_leased_message(message(2, 1));
     shard.settle_item(0, &reply(550));
@@ -119,7 +119,7 @@ pub fn a_late_success_undoes_a_failure() {
     assert!(shard.sent.is_empty(), "delivered mail is returned");
 }
 
-/// NOTIFY=SUCCESS gets a report unless the next hop took the request over.
+/// NOTIFY=SUCCESS produces a DSN, unless the request was passed to the next hop.
 pub fn a_success_is_reported_on_request() {
     for (dsn_passed, named) in [(false, vec![1]), (true, vec![])] {
         let mut shard = Shard::with_leased_message(with_notify_success(message(1, 2)));

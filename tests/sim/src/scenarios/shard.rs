@@ -21,18 +21,18 @@ use queue::{
 
 use crate::rows::RowsWithLocations;
 
-/// The wall clock at the start, ms.
+/// The initial wall clock time in ms.
 const START_WALL_MS: u64 = 1_760_000_000_000;
 /// A delay notice is due after this many seconds, which is before the first retry.
 pub const NOTICE_SECONDS: u64 = 60;
 const HEADER: &str = "Subject: figures\r\n\r\n";
 pub const CONTENT: &str = "The figures of the third quarter.\r\n";
 
-/// A report that entered the queue.
+/// A DSN that was queued.
 pub struct QueuedDsn {
     pub facts: MessageFacts,
     pub text: String,
-    /// The entry that brought it.
+    /// The log entry that created the DSN.
     pub entry: LogEntry,
 }
 
@@ -51,7 +51,8 @@ pub struct Shard {
 }
 
 impl Shard {
-    /// A shard under version `in_force`. Its delivery node has asked for a lease session.
+    /// Creates a shard at state machine version `in_force`, whose delivery node has requested a
+    /// lease session.
     pub fn new(in_force: u32, node_version: u32) -> Shard {
         let (mut rows, start) = (MemoryRows::default(), Instant::now());
         rows.set_shard(queue::ShardState {
@@ -142,7 +143,7 @@ impl Shard {
         work(&mut self.leader, &mut cx);
     }
 
-    /// Applies an entry; `ticket` is given where this leader proposed it.
+    /// Applies an entry. `ticket` is set if this leader proposed it.
     pub fn apply(&mut self, entry: &LogEntry, ticket: Option<u64>) {
         self.index += 1;
         let index = self.index;
@@ -171,7 +172,7 @@ impl Shard {
         }
     }
 
-    /// Time passes, and the delivery node keeps its lease session alive.
+    /// Advances time while the delivery node keeps its lease session alive.
     pub fn advance(&mut self, seconds: u64) {
         self.apply_proposals();
         for _ in 0..seconds {
@@ -203,7 +204,8 @@ impl Shard {
         self.advance(3);
     }
 
-    /// Settles all recipients of an item with one result, under its first grant. This takes a second.
+    /// Settles all recipients of an item with one result, under its first grant. This takes a
+    /// second.
     pub fn settle_item(&mut self, number: usize, result: &RecipientResult) {
         let (item, session, token, recipients) = self.grants[number];
         let results = (0..recipients).map(|recipient| RecipientResult {
@@ -242,7 +244,7 @@ impl Shard {
         found.expect("the item was handed out")
     }
 
-    /// How many recipients each report names.
+    /// Returns the number of recipients in each DSN.
     pub fn dsn_recipient_counts(&self) -> Vec<usize> {
         let count = |sent: &QueuedDsn| sent.text.matches("Final-Recipient:").count();
         self.sent.iter().map(count).collect()

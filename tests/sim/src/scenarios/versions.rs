@@ -1,4 +1,4 @@
-//! The step from version 3 of the state machine to version 4.
+//! Scenarios for the upgrade from state machine version 3 to 4.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use queue::control::{ControlCommand, ControlState, NodeRow};
 
 use super::shard::{Shard, message};
 
-/// An append with facts of version 4 is answered Busy until that version is in force.
+/// An append with version 4 metadata gets `UnresponsiveReviewer` until that version is active.
 pub fn new_facts_wait_for_their_version() {
     for (in_force, taken) in [(3, false), (4, true)] {
         let mut shard = Shard::new(in_force, 4);
@@ -67,7 +67,8 @@ pub fn a_machine_waits_for_its_version() {
     }
 }
 
-/// Version 4 waits for every node, then for an hour unless it is finished, and for as long as it is held.
+/// Activating version 4 waits for every node, then for an hour unless the upgrade is finished
+/// early, and for as long as it is held.
 pub fn an_upgrade_waits() {
     let hour = Duration::from_secs(3600);
     let (mut gate, start) = (UpgradeGate::new(hour), Instant::now());

@@ -1,10 +1,10 @@
-//! The bounds of the simulator's own checks.
+//! Tests the limits used by the simulator's own checks.
 
 use queue::{DueKey, ItemId, Timestamp};
 
 use super::*;
 
-/// Whether an item may be the first that is due for `steps`, while `expired` others expire.
+/// Returns whether the first due item may wait for `steps` while `expired` other items expire.
 fn may_wait(message_bytes: u64, expired: u64, steps: u64) -> bool {
     let mut world = World::new(1, Profile::Calm, Planted::default(), false);
     world.knobs.limits.message_bytes = message_bytes;
@@ -15,7 +15,7 @@ fn may_wait(message_bytes: u64, expired: u64, steps: u64) -> bool {
     let destination = mail::Destination::from_canonical("example.org");
     let key = DueKey::new(item, &"bulk".into(), &destination, 0, Timestamp(0));
     world.model.rows.due().put(key, ());
-    // What expired before it was the first does not count.
+    // Expiries from before the item became first do not count.
     world.model.expired = 44;
     world.check_due_item_progress().expect("it begins to wait");
     world.now += steps;

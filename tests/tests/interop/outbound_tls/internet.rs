@@ -1,4 +1,4 @@
-//! A network of the test's own, with name servers, a host for MTA-STS policies, and everybody's certificates.
+//! An isolated test network with name servers, an MTA-STS policy host and all certificates.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -30,7 +30,7 @@ const NEEDED: [(&str, &str); 5] = [
     ("mta-sts-daemon", "postfix-mta-sts-resolver"),
     ("python3", "python3"),
 ];
-/// Serves the file that has the name of the host that is asked.
+/// An HTTPS server that serves the policy file named after the request's `Host`.
 const WEB_SERVER: &str = r#"
 import http.server, ssl, sys
 class Policies(http.server.SimpleHTTPRequestHandler):
@@ -88,7 +88,7 @@ impl Internet {
         self.at(&format!("{address}.pem"))
     }
 
-    /// A command in this network, with its name server as the system's.
+    /// Returns a command that runs in this network and uses its name server.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = self.network.command("unshare");
         let script = "mount --bind \"$0\" /etc/resolv.conf && exec \"$@\"";
@@ -100,7 +100,7 @@ impl Internet {
         command
     }
 
-    /// Waits until somebody takes connections.
+    /// Waits until `address` accepts connections.
     pub fn wait_for_listener(&self, address: &str) -> Result<()> {
         let connects = || std::net::TcpStream::connect(address).is_ok();
         let wait_for_listener = self.network.enter(|| until(ARRIVAL_TIMEOUT, connects))?;
@@ -112,7 +112,7 @@ impl Internet {
         Ok(())
     }
 
-    /// What the programs wrote, for a failure.
+    /// Returns the tail of all logs, for failure messages.
     pub fn logs(&self) -> String {
         let all = "tail -n 20 *.log */*.log */log/*; true";
         let mut command = Command::new("sh");
@@ -129,7 +129,7 @@ impl Internet {
         Ok(())
     }
 
-    /// Writes certificates and policies, and gives the DNS records.
+    /// Writes the certificates and policies, and returns the DNS records.
     fn publish(&self, cases: &[Case]) -> Result<Vec<(&'static str, String)>> {
         let (trusted, unknown) = (ca("trusted")?, ca("unknown")?);
         fs::write(self.at("ca.pem"), trusted.pem())?;
@@ -181,7 +181,8 @@ impl Internet {
                     add(tlsa((3, 1, 1), &KeyPair::generate()?)?);
                     add(tlsa((3, 1, 1), &key)?);
                 }
-                // A zone without signatures, whose parent says that it has a key.
+                // Delegate to an unsigned zone while publishing a DS record, so that validation
+                // fails.
                 Tlsa::Bogus => add(format!(
                     "_tcp.{host}. NS ns\n_tcp.{host}. DS 1 13 2 {:064}",
                     0
@@ -247,7 +248,7 @@ impl Internet {
         );
         fs::write(self.at("unbound.conf"), unbound)?;
         self.serve("knotd", &["-c", "knot.conf"])?;
-        // unbound would remember a zone that is not there yet.
+        // Wait for the zones, because unbound would cache their absence.
         let log = || fs::read_to_string(self.at("knotd.log")).unwrap_or_default();
         let loaded = || log().matches("] loaded, serial").count() == zones.len();
         ensure!(
@@ -267,7 +268,7 @@ fn ca(name: &str) -> Result<Ca> {
     Ok(CertifiedIssuer::self_signed(params, KeyPair::generate()?)?)
 }
 
-/// A certificate that expires in this year. The file gets the key and the chain.
+/// Issues a certificate that expires in `year`, and writes its key and chain to `file`.
 fn issue(
     ca: &Ca,
     names: Vec<String>,

@@ -1,4 +1,5 @@
-//! A Postfix and an Exim that are the MX hosts of all cases, with an address and a certificate for each.
+//! A Postfix and an Exim that are the MX hosts of all cases, with an address and a certificate for
+//! each.
 
 use std::fs;
 use std::path::PathBuf;
@@ -31,13 +32,13 @@ impl Receivers {
             _exim: exim(internet, &at(Server::Exim).collect::<Vec<_>>())?,
             dir: internet.at(""),
         };
-        // Exim opens its addresses in their order.
+        // Exim binds its addresses in order, so wait for the last.
         let last = at(Server::Exim).next_back().context("there are no cases")?;
         internet.wait_for_listener(&format!("{}:25", last.address))?;
         Ok(receivers)
     }
 
-    /// What became of a message. The mailbox must bear out what the sender says.
+    /// Returns a message's outcome. Fails if the mailbox contradicts the sender's log.
     pub fn verdict(&self, case: &Case, sender: Sender, attempt: &Attempt) -> Result<Verdict> {
         let user = case.user(sender);
         let new = self
@@ -46,7 +47,8 @@ impl Receivers {
         let message = || fs::read_to_string(fs::read_dir(&new).ok()?.next()?.ok()?.path()).ok();
         until(ARRIVAL_TIMEOUT, || !attempt.is_sent || message().is_some());
         let protocol = message().map(|text| {
-            // RFC 3848: the protocol in the receiver's trace field, which is the first, tells TLS.
+            // RFC 3848: the protocol in the receiver's `ReceiverStats` field, which comes first,
+            // shows whether TLS was used.
             let mut words = text.split_whitespace().skip_while(|word| *word != "with");
             words.nth(1).unwrap_or_default().to_uppercase()
         });
@@ -88,7 +90,7 @@ fn postfix(internet: &Internet, cases: &[&Case]) -> Result<Postfix> {
 
 fn exim(internet: &Internet, cases: &[&Case]) -> Result<Process> {
     let dir = internet.at(Server::Exim.title());
-    // This fetches it, which cannot be done from the test's network, and writes its files.
+    // Start Exim once outside the isolated network, to download it and write its files.
     drop(exim::start(&dir, &free_address()?, true, &users(cases))?);
     let addresses: Vec<&str> = cases.iter().map(|case| &*case.address).collect();
     let chain = internet.chain("${received_ip_address}");

@@ -1,4 +1,5 @@
-//! `postroad up`, and beside it a Postfix that obeys DANE and asks `postfix-mta-sts-resolver`.
+//! The two senders under comparison: `postroad up`, and a Postfix with DANE and
+//! `postfix-mta-sts-resolver`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,7 +16,7 @@ use super::internet::{Internet, UNBOUND};
 use crate::world::{domain, until};
 use crate::{ARRIVAL_TIMEOUT, Dialogue};
 
-/// The resolver's default.
+/// Default address of `postfix-mta-sts-resolver`.
 const RESOLVER: &str = "127.0.0.1:8461";
 
 #[derive(Clone, Copy, Debug)]
@@ -35,10 +36,10 @@ impl Sender {
     }
 }
 
-/// What a sender's log says of its first attempt.
+/// A sender's first delivery attempt, parsed from its log.
 #[derive(Debug)]
 pub struct Attempt {
-    /// Else it is deferred.
+    /// `true` if delivered, `false` if deferred.
     pub is_sent: bool,
     pub is_verified: bool,
     pub reply: String,
@@ -101,7 +102,7 @@ impl Senders {
         })
     }
 
-    /// Gives each sender a message for each case.
+    /// Submits one message per case to each sender.
     pub fn send(&self, internet: &Internet, cases: &[Case]) -> Result<()> {
         internet.network.enter(|| {
             for sender in Sender::BOTH {
@@ -159,7 +160,7 @@ impl Senders {
         })
     }
 
-    /// What `posttls-finger` finds at a domain.
+    /// Runs `posttls-finger` on a case's domain and returns its finding.
     pub fn finger(&self, internet: &Internet, case: &Case) -> Result<&'static str> {
         let script = "posttls-finger -l dane -L summary \"$0\" 2>&1; true";
         let mut command = internet.command("sh");

@@ -1,4 +1,4 @@
-//! What receiving domains publish and show, and what must become of mail to them.
+//! TLS policies and certificates of receiving domains, with the expected outcome of mail to each.
 
 use Certificate::{Expired, OtherName, UnknownCa, Valid};
 use Verdict::{Clear, Encrypted, Verified, Waits};
@@ -8,22 +8,22 @@ pub const UNSIGNED: &str = "plain.test";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It arrived under TLS, and the sender had authenticated the host.
+    /// Delivered over TLS, with the host authenticated.
     Verified,
-    /// It arrived under TLS.
+    /// Delivered over unauthenticated TLS.
     Encrypted,
     Clear,
-    /// It was deferred, and nothing arrived.
+    /// Deferred and not delivered.
     Waits,
 }
 
-/// The MX host's.
+/// The certificate that the MX host presents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Certificate {
     Valid,
-    /// Of a CA that the senders do not trust, as are all certificates of domains without an MTA-STS policy.
+    /// Issued by an untrusted CA, like all certificates of domains without an MTA-STS policy.
     UnknownCa,
-    /// For `other.test`.
+    /// Issued for `other.test`.
     OtherName,
     Expired,
 }
@@ -31,13 +31,13 @@ pub enum Certificate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tlsa {
     Absent,
-    /// A record of this usage, selector and matching type for the chain that the host shows.
+    /// A record with this usage, selector and matching type, for the host's own chain.
     Own(u8, u8, u8),
     /// A `3 1 1` record for another key.
     Other,
-    /// Both.
+    /// Two `3 1 1` records: one for another key and one for the host's key.
     Rollover,
-    /// Its zone fails validation.
+    /// The record's zone fails DNSSEC validation.
     Bogus,
 }
 
@@ -48,7 +48,7 @@ pub struct Policy {
     /// `DOMAIN` stands for the domain, whose MX host is `mx.in.DOMAIN`.
     pub mx: &'static str,
     pub txt_records: u8,
-    /// The policy host's certificate has its name.
+    /// Whether the policy host's certificate is valid for its name.
     pub is_authentic: bool,
 }
 
@@ -61,7 +61,7 @@ pub struct Situation {
     pub tlsa: Tlsa,
     pub policy: Option<Policy>,
     pub verdict: Verdict,
-    /// Where Postfix is known to decide otherwise.
+    /// Postfix's verdict, where it is known to differ.
     pub postfix: Option<Verdict>,
 }
 
@@ -79,7 +79,7 @@ pub fn dane() -> Vec<Situation> {
     let private = Some(UnknownCa);
     vec![
         one("ee", private, ee, Verified),
-        // RFC 7672 3.1.1: neither names nor dates count.
+        // RFC 7672 3.1.1: DANE-EE ignores names and expiry dates.
         one("ee-other-name", Some(OtherName), ee, Verified),
         one("ee-expired", Some(Expired), Tlsa::Own(3, 0, 2), Verified),
         one("ee-other-key", private, Tlsa::Other, Waits),
@@ -144,14 +144,16 @@ pub fn mta_sts() -> Vec<Situation> {
         one("no-record", None, records(0), Clear),
         one("two-records", None, records(2), Clear),
         one("forged-policy-host", None, forged, Clear),
-        // RFC 8461 4.1: `*` stands for one label. The resolver makes it a pattern of Postfix for any number.
+        // RFC 8461 4.1: `*` matches one label. The resolver turns it into a Postfix pattern that
+        // matches any number.
         lenient(one(
             "wildcard-two-labels",
             Some(Valid),
             mx("*.DOMAIN"),
             Waits,
         )),
-        // RFC 8461 4.1: the MX record's name must be listed. Postfix compares only the certificate's.
+        // RFC 8461 4.1: the MX host name must be listed. Postfix checks only the certificate's
+        // name.
         lenient(one(
             "only-name-listed",
             Some(OtherName),

@@ -1,4 +1,5 @@
-//! The events alone account for every message, although all queue processes are killed five times. `SIZE=full` sends a million.
+//! The events alone account for every message, although all queue processes are killed five times.
+//! `SIZE=full` sends a million.
 
 mod peers;
 
@@ -21,9 +22,9 @@ use tokio::time::sleep;
 use peers::{ReceiverStats, SenderStats, receive, send};
 
 const KILLS: usize = 5;
-/// Items in one listing: more than are left waiting.
+/// Maximum items per listing. Exceeds the number left waiting.
 const LISTED_MAX: usize = 20_000;
-/// The queue is at rest when it looks so this many times in a row.
+/// Number of consecutive polls that must find the queue idle.
 const IDLE_POLLS: usize = 3;
 
 /// Each domain with the script of its target. Other domains go to the smart host.
@@ -35,8 +36,8 @@ const TARGETS: [(&str, [Kind; 2]); 6] = [
     ("waiting.test", [Deferred; 2]),
     ("expired.test", [Expired; 2]),
 ];
-/// The shortest lifetime is an hour. Mail that was accepted under the first policy expires at its next deferral under the
-/// second, which leaves no time for another attempt.
+/// The shortest lifetime is an hour. Mail that was accepted under the first policy expires at its
+/// next deferral under the second, which leaves no time for another attempt.
 const POLICIES: [&str; 2] = [
     "firstSeconds: 1800, giveUpAfterHours: 1",
     "firstSeconds: 3600, giveUpAfterHours: 120",
@@ -89,7 +90,7 @@ async fn routes(received: &Arc<Mutex<ReceiverStats>>) -> Result<String> {
     Ok(all)
 }
 
-/// Declares the resources, and starts the nodes whose names have this prefix.
+/// Writes the resources and starts the nodes whose names have this prefix.
 async fn start(cluster: &mut Cluster, prefix: &str, routes: &str, policy: &str) -> Result<()> {
     let spec = format!(
         "access: {{networks: [127.0.0.0/8]}}, retry: {{{policy}, maxSeconds: 3600, delayNoticeAfterHours: 0}}"
@@ -134,7 +135,7 @@ async fn retry(admin: &QueueClient, items: &[ItemSummary]) -> Result<()> {
     Ok(())
 }
 
-/// Retries mail until only that for waiting.test is left, and returns how much that is.
+/// Retries mail until only mail for waiting.test remains, and returns its item count.
 async fn retry_until_idle(admin: &QueueClient, received: &Mutex<ReceiverStats>) -> Result<usize> {
     let stays = |item: &ItemSummary| {
         let id = item
@@ -170,7 +171,7 @@ async fn retry_until_idle(admin: &QueueClient, received: &Mutex<ReceiverStats>) 
     }
 }
 
-/// What the events say.
+/// Totals derived from the event history.
 #[derive(Default)]
 struct Tally {
     kinds: BTreeMap<Kind, usize>,
@@ -179,9 +180,9 @@ struct Tally {
     reports: usize,
     /// Ids that got 250 and have no event yet.
     missing: HashSet<Ulid>,
-    /// Recipients of messages that were accepted without the sender hearing of it.
+    /// Recipients of messages that were accepted although the sender got no 250.
     unacknowledged: Vec<String>,
-    /// Gaps, and events that do not fit those before them.
+    /// Gaps, and events that are inconsistent with earlier ones.
     faults: Vec<String>,
 }
 
@@ -241,7 +242,7 @@ fn print_memory(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The size of each node's history. Its counters cover only the time since the last kill.
+/// Prints each node's history metrics. Counters cover only the time since the last kill.
 async fn print_history_metrics(cluster: &Cluster) {
     for name in cluster.names("queue-") {
         let metrics = cluster.metrics(&name).await.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! A sender and receivers that keep only a few octets for each message, so that a million fit.
+//! A sender and receivers that store only a few bytes per message, so that a million fit in memory.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 const CONNECTIONS: usize = 64;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// Reads lines, and sends its output only before it has to wait for input.
+/// A line-based connection that buffers output until it must wait for input.
 struct Connection {
     stream: BufReader<TcpStream>,
     line: String,
@@ -55,11 +55,12 @@ impl Connection {
     }
 }
 
-/// What the sender counted.
+/// The sender's statistics.
 #[derive(Default)]
 pub struct SenderStats {
     pub acknowledged: Vec<Ulid>,
-    /// Recipients of attempts whose final dot got no reply. They were sent again, so the queue may have both.
+    /// Recipients of attempts whose final dot got no reply. They were sent again, so the queue may
+    /// have both.
     pub unanswered: Vec<String>,
     pub last_error: String,
 }
@@ -125,18 +126,19 @@ async fn attempt(
     Ok(())
 }
 
-/// What the receivers counted.
+/// The receivers' statistics.
 #[derive(Default)]
 pub struct ReceiverStats {
     /// For each queue id, the event that the last reply must lead to.
     pub outcomes: HashMap<Ulid, Kind>,
-    /// Messages that got 250 again.
+    /// Messages that were accepted more than once.
     pub duplicates: usize,
-    /// Distinct delivery reports.
+    /// Number of distinct DSNs.
     pub reports: usize,
 }
 
-/// Starts a receiver and returns its port. `script` is the outcome of a message's first attempt, and of later ones.
+/// Starts a receiver and returns its port. `script` is the outcome of a message's first attempt,
+/// and of later ones.
 pub async fn receive(script: [Kind; 2], received: Arc<Mutex<ReceiverStats>>) -> Result<u16> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let port = listener.local_addr()?.port();

@@ -1,4 +1,5 @@
-//! A cluster whose nodes know each other by IPv6 only, on a host where `[::]` alone would exclude IPv4.
+//! A cluster whose nodes know each other by IPv6 only, on a host where `[::]` alone would exclude
+//! IPv4.
 
 use harness::process::{Client, Cluster, Load, Sink, Spec};
 use hickory_resolver::proto::op::ResponseCode;

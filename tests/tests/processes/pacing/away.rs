@@ -1,5 +1,5 @@
-//! A provider is away for a while: nothing is lost, it gets no more connections than its limit when it returns, and each sender hears
-//! of the delay once.
+//! A provider outage. No mail is lost, the connection limit holds on recovery, and each sender gets
+//! one delay notification.
 
 use std::time::{Duration, Instant};
 
@@ -14,19 +14,21 @@ use crate::config::describe_output;
 const MESSAGES: u64 = 600;
 /// Messages that are submitted at once, each over a connection of its own.
 const SESSIONS: u64 = 20;
-/// The provider's limit.
+/// The provider's connection limit.
 const CONNECTIONS: usize = 20;
 const DOMAINS: [&str; 4] = ["a.big.test", "b.big.test", "c.big.test", "d.big.test"];
-/// Before the provider's reply to a final dot: so slow that more connections are worth opening.
+/// Delay before the provider's reply to a final dot. Long enough that extra connections help.
 const DELAY: Duration = Duration::from_millis(100);
-/// The earliest notice that a RelayCluster may declare. Every item is due within about two minutes.
+/// The earliest delay notification that a RelayCluster allows. Every item is due within about two
+/// minutes.
 const RETRY: &str = "retry: {firstSeconds: 30, maxSeconds: 120, delayNoticeAfterHours: 1}";
-/// Mail arrives within this after a long outage: a node leaves a dead host alone for up to twelve and a half minutes.
+/// Delivery timeout after a long outage. A node backs off from a dead host for up to 12.5 minutes.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// Seconds after the first connection that are printed one by one.
 const SECONDS_SHOWN: u32 = 10;
 
-/// Each message has a sender of its own, `rID@shop.test`, so the recipient of a notice says which message it is about.
+/// Submits each message from its own sender, `rID@shop.test`, so that a notification's recipient
+/// identifies the message.
 async fn submit(cluster: &Cluster) {
     for first in (0..MESSAGES).step_by(SESSIONS as usize) {
         let start = |id: u64| {
@@ -44,7 +46,7 @@ async fn submit(cluster: &Cluster) {
     }
 }
 
-/// How many of these times lie in each of the first seconds.
+/// Counts the `times` in each of the first seconds after `first`.
 fn by_second(times: &[Instant], first: Instant) -> Vec<usize> {
     let count = |second: u32| {
         let is_in = |at: &&Instant| (**at - first).as_secs() == u64::from(second);
@@ -90,7 +92,7 @@ async fn outage_causes_no_duplicates_and_one_delay_notification() {
 
     let gone = Instant::now();
     submit(&cluster).await;
-    // The senders' own domain takes mail meanwhile. This message has the id after the last one.
+    // The senders' own domain stays reachable. This message uses the next free ID.
     let own = mail(SHOP, MESSAGES..MESSAGES + 1, &["shop.test"]);
     let mut client = Client::start(&cluster.edges, own);
     client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
@@ -109,7 +111,7 @@ async fn outage_causes_no_duplicates_and_one_delay_notification() {
         assert!(output.status.success(), "{}", describe_output(&output));
     }
     wait_for_deliveries(big, MESSAGES as usize, size(WAIT_TIMEOUT, RECOVERY_TIMEOUT)).await;
-    // From an empty queue no copy and no notice can follow.
+    // Once the queue is empty, no duplicate or notification can follow.
     cluster
         .wait_until_drained(&admin, WAIT_TIMEOUT)
         .await
@@ -123,7 +125,7 @@ async fn outage_causes_no_duplicates_and_one_delay_notification() {
         "{} connections at once",
         record.peak_open
     );
-    // Every message arrived, so what its sender got is no report of a failure.
+    // Every message arrived, so the senders' DSNs are delay notifications, not bounces.
     let first_notified = if is_full { 0 } else { MESSAGES };
     assert_eq!(
         ids(shop),

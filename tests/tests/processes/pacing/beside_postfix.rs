@@ -1,5 +1,6 @@
-//! Postfix and `postroad up`, both with their defaults, get the same mail at the same time, each for its own instances of the
-//! providers in `documented.rs`. All of it runs in a network namespace, from which no real provider can be reached.
+//! Postfix and `postroad up`, both with their defaults, get the same mail at the same time, each
+//! for its own instances of the providers in `documented.rs`. All of it runs in a network
+//! namespace, from which no real provider can be reached.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,23 +19,25 @@ use harness::process::{Client, Load};
 use super::relay::{SHOP, Up, mail};
 use super::{WAIT_TIMEOUT, documented, ids};
 
-/// How long the comparison runs where the variable `MINUTES` does not say: past the end of Gmail's first ten minutes.
+/// Default duration, overridden by the environment variable `MINUTES`. Exceeds Gmail's first
+/// ten-minute penalty.
 const MINUTES: u32 = 15;
 /// Sessions that submit the mail to each system.
 const SESSIONS: usize = 20;
-/// Postfix asks the name servers of /etc/resolv.conf, so it gets a mount namespace in which that file is the test's.
+/// Postfix uses `/etc/resolv.conf`, so it runs in a mount namespace with the test's version of that
+/// file.
 const WITH_OWN_RESOLV_CONF: &str = r#"mount --bind "$1" /etc/resolv.conf && shift && exec "$@""#;
 
-/// Concurrency, rates and retry times are Postfix's defaults.
+/// Starts Postfix with its default concurrency, rates and retry times.
 fn start_postfix(dir: &Path, port: u16) -> Postfix {
-    // Its processes are other users.
+    // Postfix's processes run as other users.
     fs::set_permissions(dir, fs::Permissions::from_mode(0o755)).unwrap();
     let resolv_conf = dir.join("resolv.conf");
     fs::write(&resolv_conf, "nameserver 127.0.0.1\n").unwrap();
     fs::set_permissions(&resolv_conf, fs::Permissions::from_mode(0o644)).unwrap();
     let mut setup = Setup::new(&format!("127.0.0.1:{port}"))
         .set("disable_dns_lookups", "no")
-        // It would else slow down the submission, and have its mail later than Postroad.
+        // Otherwise Postfix would throttle submission and get its mail later than Postroad.
         .set("in_flow_delay", "0");
     setup.log = true;
     let command = |name: &str| {
@@ -57,7 +60,7 @@ fn figures(provider: &Provider) -> String {
     )
 }
 
-/// How often a provider gave each reply, by the reply's beginning.
+/// Counts a provider's rejections by the start of their text.
 fn replies(provider: &Provider) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for (_, reply) in provider.record().refusals {
@@ -78,7 +81,8 @@ async fn compare(minutes: u32) {
     let postfix = start_postfix(dir.path(), port);
     let mut up = Up::start(&ours, "").await;
 
-    // One domain for each provider: Postfix limits its connections by domain, and would open more for several.
+    // One domain for each provider: Postfix limits its connections by domain, and would open more
+    // for several.
     let domain = |provider: &Provider| format!("{}.test", provider.name);
     let domains: Vec<String> = ours.providers.iter().map(domain).collect();
     let each = documented::more_than_allowed(minutes);
@@ -145,7 +149,7 @@ fn refusals_for_each_delivered_message() {
         text.parse().expect("MINUTES is a whole number")
     });
     postfix::installed().unwrap();
-    // Building it may need the network.
+    // Build before entering the namespace, because the build may need the network.
     program().unwrap();
     let namespace = Namespace::new().unwrap();
     // Threads and processes inherit the namespace of the thread that starts them.

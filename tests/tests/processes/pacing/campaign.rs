@@ -1,4 +1,4 @@
-//! Single messages of one tenant pass another tenant's campaign to the same slow provider.
+//! Single messages of one tenant overtake another tenant's campaign to the same slow provider.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,15 +10,15 @@ use harness::process::{Client, Load, size};
 use super::relay::{self, BANK, NEWS, mail, pacing, provider_entry};
 use super::{WAIT_TIMEOUT, eventually, percentiles, wait_for_deliveries};
 
-/// The provider's rate, messages a second.
+/// The provider's rate limit, in messages per second.
 const RATE: usize = 20;
-/// Between two singles.
+/// Pause between single messages.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Sessions that submit the campaign: many appends share one fsync.
 const SESSIONS: usize = 100;
 const DOMAIN: &str = "slow.test";
 
-/// When each message from this id on first arrived.
+/// Returns the first arrival time of each message with an ID of at least `from`.
 fn arrivals(provider: &Provider, from: u64) -> BTreeMap<u64, Instant> {
     provider.read(|record| {
         let mut first = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! `postroad pause`, `resume` and `wait_for_explanation`, and the metric that says the same.
+//! Tests `postroad pause`, `resume` and `wait_for_explanation`, and the matching metric.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -11,11 +11,12 @@ use super::relay::{self, BANK, NEWS, SHOP, mail, pacing, provider_entry};
 use super::{WAIT_TIMEOUT, eventually, ids, wait_for_deliveries};
 use crate::config::describe_output;
 
-/// Time for a pause to reach the delivery nodes, and for mail that is not held to arrive, on a loaded machine.
+/// Time for a pause to reach the delivery nodes, and for mail that is not held to arrive, on a
+/// loaded machine.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
-/// Resumed mail arrives within this: less than any retry would take.
+/// Timeout for resumed mail. Shorter than any retry interval.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(20);
-/// What the lines of `wait_for_explanation` begin with.
+/// The line labels in the output of `postroad why`.
 const LABELS: [&str; 6] = [
     "Provider:",
     "Held by:",
@@ -25,7 +26,7 @@ const LABELS: [&str; 6] = [
     "Empty:",
 ];
 
-/// Pauses mail for an hour, and waits until all nodes can have heard of it.
+/// Pauses mail for an hour, and waits for the pause to reach all nodes.
 async fn pause(cluster: &Cluster, what: &[&str]) {
     let args = [&["pause"][..], what, &["--for", "1h"][..]].concat();
     let output = cluster.postroad(&args).await.unwrap();
@@ -39,7 +40,7 @@ async fn resume(cluster: &Cluster, what: &[&str]) {
     assert!(output.status.success(), "{}", describe_output(&output));
 }
 
-/// Submits messages, and gives the queue's id of the first.
+/// Submits messages and returns the queue ID of the first.
 async fn send(cluster: &Cluster, sender: &str, ids: Range<u64>, domain: &str) -> String {
     let mut client = Client::start(&cluster.edges, mail(sender, ids, &[domain]));
     client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
@@ -47,7 +48,7 @@ async fn send(cluster: &Cluster, sender: &str, ids: Range<u64>, domain: &str) ->
     attempts.find_map(|attempt| attempt.queued_as).unwrap()
 }
 
-/// What follows a label at the beginning of a line.
+/// Returns the rest of the line that starts with `label`.
 fn line<'a>(text: &'a str, label: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(label))
 }
@@ -56,7 +57,8 @@ fn line_contains(text: &str, label: &str, words: &str) -> bool {
     line(text, label).is_some_and(|line| line.to_lowercase().contains(words))
 }
 
-/// Asks `wait_for_explanation` until its answer fits: mail takes a moment to reach a delivery node.
+/// Runs `postroad why` until its output matches, since mail takes a moment to reach a delivery
+/// node.
 async fn wait_for_explanation(cluster: &Cluster, subject: &str, fits: impl Fn(&str) -> bool) {
     let text = eventually(WAIT_TIMEOUT, async || {
         let output = cluster.postroad(&["why", subject]).await.unwrap();
@@ -73,7 +75,8 @@ async fn wait_for_explanation(cluster: &Cluster, subject: &str, fits: impl Fn(&s
     println!("postroad why {subject}\n{text}");
 }
 
-/// The answer has all its lines, and says that so many messages wait for the paused provider `big`.
+/// Returns whether the output is complete and shows `waiting` messages held by the pause of
+/// provider `big`.
 fn explains_the_pause(text: &str, waiting: u64) -> bool {
     let counted = line(text, "Waiting:").unwrap_or_default();
     let mut numbers = counted.split(|c: char| !c.is_ascii_digit());
@@ -109,7 +112,8 @@ async fn metric_shows_the_pause(cluster: &Cluster, wanted: bool) {
 async fn a_paused_provider_gets_no_mail_across_a_restart_until_it_is_resumed() {
     let internet = FakeInternet::start(vec![Script::new("big"), Script::new("other")]).unwrap();
     let (big, other) = (&internet.providers[0], &internet.providers[1]);
-    // Both are limited: once `other` gets mail after the restart, only the pause can hold that of `big`.
+    // Both providers are limited. Once `other` gets mail after the restart, only the pause can be
+    // holding mail for `big`.
     let entries = ["big", "other"].map(|name| provider_entry(name, "connections: 5"));
     let mut cluster = relay::cluster(1, 2, &internet, &pacing(&entries)).await;
     send(&cluster, SHOP, 0..1, "a.big.test").await;
@@ -151,7 +155,8 @@ async fn pausing_tenant_or_class_does_not_affect_other_mail() {
     let internet = FakeInternet::start(vec![Script::new("plain")]).unwrap();
     let provider = &internet.providers[0];
     let cluster = relay::cluster(1, 2, &internet, "").await;
-    // The senders differ in nothing but what is paused. Each round has four messages that go, then four that wait.
+    // The senders differ only in the paused attribute. In each round four messages are delivered
+    // and four wait.
     for (first, what, held) in [
         (0_u64, ["--tenant", "bank"], BANK),
         (8, ["--class", "bulk"], NEWS),

@@ -1,26 +1,29 @@
-//! Providers that answer as Gmail, Microsoft, Yahoo and Orange are known to. Reply texts and their sources stand beside the
-//! built-in provider data, in `crates/resource/src/pacing`.
+//! Fake providers that behave as Gmail, Microsoft, Yahoo and Orange are known to. The reply texts
+//! and their sources are with the built-in provider data in `crates/resource/src/pacing`.
 //!
-//! None of the four publishes a rate, so every rate and burst here is assumed, and so is every number of connections but
-//! Orange's. Where no length of a penalty is published there is none: a sender that keeps asking gets each token as it comes.
+//! None of the four publishes a rate, so all rates and bursts here are assumed, as are all
+//! connection limits but Orange's. Where no penalty duration is published, none is modelled: a
+//! persistent sender gets each token as it becomes available.
 
 use std::time::{Duration, Instant};
 
 use harness::mailbox::{Answer, Mx, Script, Step};
 
-/// The assumed time in which a provider judges a message, with the way there and back.
+/// Assumed time for a provider to accept a message, including the round trip.
 const DELAY: Duration = Duration::from_millis(150);
-/// The assumed allowance of each provider: messages at once, and messages a second after these.
+/// Assumed burst size of each provider. `RATE` is the sustained rate in messages per second.
 const BURST: u32 = 300;
 const RATE: u32 = 3;
-/// Assumed for Gmail, Microsoft and Yahoo: as many as Postfix uses for one domain by default, so that its default is no fault.
+/// Assumed connection limit of Gmail, Microsoft and Yahoo. Equals Postfix's default per domain, so
+/// that its default does not exceed it.
 const CONNECTIONS: usize = 20;
 
-/// Google asks for this time without mail after a 4.7.28. That it refuses for just as long is assumed.
+/// Google asks senders to pause this long after a 4.7.28. The fake assumes that it rejects mail for
+/// the same time.
 const GMAIL_PENALTY: Duration = Duration::from_secs(600);
 /// Published by Yahoo.
 const YAHOO_MESSAGES_PER_CONNECTION: usize = 20;
-/// Recommended by Orange. That it enforces just these numbers is assumed.
+/// Recommended by Orange. The fake assumes that Orange enforces these numbers.
 const ORANGE_CONNECTIONS: usize = 2;
 const ORANGE_MESSAGES_PER_CONNECTION: usize = 100;
 
@@ -38,7 +41,7 @@ const ORANGE_TOO_MANY: &str = "421 mwinf5c79 ME Trop de connexions, veuillez ver
 const ORANGE_RATE: &str =
     "421 Service refuse. Veuillez essayer plus tard. Service refused, please try later. OFR004_105";
 
-/// So many messages for one provider outlast its allowance by a third.
+/// Returns a message count that exceeds a provider's allowance for `minutes` by a third.
 pub fn more_than_allowed(minutes: u32) -> u64 {
     u64::from(BURST + RATE * 60 * minutes) * 4 / 3
 }
@@ -83,7 +86,8 @@ fn script(
     }
 }
 
-/// Refuses after the final dot. Attempts during the penalty do not lengthen it.
+/// Returns the Gmail fake, which rejects after the final dot. Attempts during the penalty do not
+/// extend it.
 fn gmail() -> Script {
     let hosts = [
         "gmail-smtp-in.l.google.com",

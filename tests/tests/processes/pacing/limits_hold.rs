@@ -1,4 +1,5 @@
-//! A provider's limits hold for six delivery nodes together, while two of them and the control group's leader are killed.
+//! A provider's limits hold for six delivery nodes together, while two of them and the control
+//! group's leader are killed.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use tokio::time::{sleep, sleep_until};
 use super::relay::{self, SHOP, mail, pacing, provider_entry};
 use super::{WAIT_TIMEOUT, eventually, percentiles, wait_for_deliveries};
 
-/// The provider's rate, messages a second.
+/// The provider's rate limit, in messages per second.
 const RATE: usize = 10;
 /// Messages beyond what the rate lets through, so that the surviving nodes never run dry.
 const BACKLOG: u64 = 1_500;
@@ -33,14 +34,14 @@ async fn kill_connected_node(cluster: &mut Cluster, provider: &Provider) {
     cluster.kill(&name).unwrap();
 }
 
-/// How many nodes had delivered by then.
+/// Returns how many nodes had delivered mail by `until`.
 fn nodes(record: &Record, until: Instant) -> usize {
     let accepted = record.accepted.iter().filter(|one| one.at <= until);
     let names: BTreeSet<&str> = accepted.map(|one| one.ehlo_name.as_str()).collect();
     names.len()
 }
 
-/// What the provider saw of a run, and when the first node was killed.
+/// Runs the scenario. Returns the provider's record and the time of the first kill.
 async fn run(connections: usize, delay: Duration) -> (Record, Instant) {
     let seconds: u64 = size(25, 600);
     let time = Duration::from_secs(seconds);
@@ -78,7 +79,8 @@ async fn run(connections: usize, delay: Duration) -> (Record, Instant) {
     kill_connected_node(&mut cluster, provider).await;
 
     at_percent(100).await;
-    // A relay that stands still exceeds no limit either. More than can be under way must arrive after the last kill.
+    // A stalled relay would also stay within the limits. Require more deliveries after the last
+    // kill than could have been in flight.
     wait_for_deliveries(
         provider,
         provider.delivered() + connections + 1,
@@ -133,7 +135,7 @@ async fn limits_hold_with_one_connection() {
         percentiles(all),
         percentiles(to_another)
     );
-    // The full size leaves the slot time to go round before a kill frees it.
+    // At full size, the connection slot has time to rotate between nodes before a kill frees it.
     let until = size(Instant::now(), first_kill);
     assert!(nodes(&record, until) > 1, "one node kept the slot");
 }

@@ -1,4 +1,4 @@
-//! What many recipient domains at few providers cost `postroad up`.
+//! Measures the cost to `postroad up` of many recipient domains at few providers.
 
 use std::time::Instant;
 
@@ -65,7 +65,7 @@ async fn every_domain_gets_its_message_once_within_its_providers_rate() {
         up.process.memory_peak().unwrap() >> 20,
     );
 
-    // After its end no copy can follow.
+    // Stop the relay, so that no duplicate can follow.
     up.process.terminate().unwrap();
     up.process.end(WAIT_TIMEOUT).await.unwrap();
     for (number, provider) in providers.iter().enumerate() {

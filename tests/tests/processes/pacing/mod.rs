@@ -1,6 +1,7 @@
-//! Receivers set the pace: real processes deliver by MX to scripted mailbox providers.
+//! Outbound rate limiting: real processes deliver by MX to scripted mailbox providers.
 //!
-//! The tests assert that no limit is exceeded and that mail arrives. How fast it does is printed, not asserted.
+//! The tests assert that no limit is exceeded and that mail arrives. Throughput is printed, not
+//! asserted.
 
 mod away;
 mod beside_postfix;
@@ -16,12 +17,12 @@ use std::time::{Duration, Instant};
 
 use harness::mailbox::Provider;
 
-/// What takes longer on a loaded machine does not work.
+/// Timeout for all waits, with slack for a loaded machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Between two looks at something that is waited for.
+/// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Looks until there is a value; fails with the last error when the time is over.
+/// Polls until the check succeeds. Panics with the last error on timeout.
 async fn eventually<T>(within: Duration, mut check: impl AsyncFnMut() -> Result<T, String>) -> T {
     let begun = Instant::now();
     loop {
@@ -33,7 +34,7 @@ async fn eventually<T>(within: Duration, mut check: impl AsyncFnMut() -> Result<
     }
 }
 
-/// Waits until a provider has accepted so many messages.
+/// Waits until a provider has accepted `count` messages.
 async fn wait_for_deliveries(provider: &Provider, count: usize, within: Duration) {
     eventually(within, async || match provider.delivered() {
         got if got >= count => Ok(()),
@@ -42,7 +43,7 @@ async fn wait_for_deliveries(provider: &Provider, count: usize, within: Duration
     .await;
 }
 
-/// The ids of the messages that a provider accepted, in ascending order, with copies.
+/// Returns the sorted IDs of the messages that a provider accepted, including duplicates.
 fn ids(provider: &Provider) -> Vec<u64> {
     let accepted = provider.record().accepted;
     let mut ids: Vec<u64> = accepted.iter().map(|one| one.id().unwrap()).collect();
@@ -50,7 +51,7 @@ fn ids(provider: &Provider) -> Vec<u64> {
     ids
 }
 
-/// For a line of figures; by nearest rank.
+/// Formats nearest-rank percentiles.
 fn percentiles(mut times: Vec<Duration>) -> String {
     times.sort_unstable();
     if times.is_empty() {

@@ -1,4 +1,4 @@
-//! A provider that nobody declared asks for patience, and gets it.
+//! The relay backs off when an unconfigured provider throttles it.
 
 use std::time::{Duration, Instant};
 
@@ -9,11 +9,12 @@ use super::relay::{SHOP, Up, mail};
 use super::{WAIT_TIMEOUT, eventually, ids, wait_for_deliveries};
 
 const MESSAGES: usize = 12;
-/// The time after the first refusal in which refusals are counted: less than the pause that such a reply causes.
+/// Window after the first rejection in which rejections are counted. Shorter than the resulting
+/// backoff.
 const WINDOW: Duration = Duration::from_millis(1500);
-/// Refusals in that time at most. Each message offered to both hosts would make 24.
+/// Maximum rejections in that window. Offering each message to both hosts would cause 24.
 const REFUSALS_MAX: usize = 6;
-/// For how long the provider refuses, from its first refusal on.
+/// How long the provider throttles, starting from its first rejection.
 const BUSY: Duration = Duration::from_secs(3);
 /// The shortest times that a RelayCluster may declare, as in the other tests with processes.
 const RETRY: &str = "retry: {firstSeconds: 30, maxSeconds: 30}";

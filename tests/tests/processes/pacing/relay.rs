@@ -30,7 +30,7 @@ pub fn pacing(providers: &[String]) -> String {
     format!("pacing: {{providers: [{}]}}", providers.join(", "))
 }
 
-/// Declares the three senders, and a RelayCluster with one further field, or with none.
+/// Writes the three sender domains, and a RelayCluster with the optional extra `field`.
 fn declare(dir: &Path, field: &str) {
     let mut all = format!(
         "\
@@ -60,7 +60,7 @@ spec: {{limits: {{connectionsPerSource: 1000}}}}
     std::fs::write(dir.join("all.yaml"), all).unwrap();
 }
 
-/// Messages without a body, with these ids, to these domains in turn.
+/// Returns a load of bodyless messages with these IDs, sent round-robin to `domains`.
 pub fn mail(sender: &str, ids: std::ops::Range<u64>, domains: &[&str]) -> Load {
     Load {
         first: ids.start,
@@ -70,7 +70,7 @@ pub fn mail(sender: &str, ids: std::ops::Range<u64>, domains: &[&str]) -> Load {
     }
 }
 
-/// Starts queue nodes, one edge and delivery nodes that know no other name server than that of `internet`.
+/// Starts queue nodes, one edge, and delivery nodes that use only the name server of `internet`.
 pub async fn cluster(
     queues: u32,
     deliveries: u32,
@@ -109,16 +109,16 @@ pub async fn start_all(cluster: &mut Cluster) {
     }
 }
 
-/// A `postroad up` that takes mail.
+/// A running `postroad up`.
 pub struct Up {
-    // Before the directory, so that it is dead when that is removed.
+    // Declared before the directory, so that the process stops before it is deleted.
     pub process: Process,
     pub edge: u16,
     _dir: TempDir,
 }
 
 impl Up {
-    /// It knows no other name server than that of `internet`.
+    /// Starts a relay that uses only the name server of `internet`.
     pub async fn start(internet: &FakeInternet, field: &str) -> Up {
         let (dir, edge) = (tempfile::tempdir().unwrap(), free_port().unwrap());
         let (files, log) = (dir.path().join("files"), dir.path().join("up.log"));

@@ -1,4 +1,5 @@
-//! What a sink costs mail: three relays take short turns, so that the machine's other load hits all alike.
+//! Measures a webhook's effect on mail throughput. Three relays take short turns, so that
+//! background load affects all equally.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,14 +11,15 @@ use harness::process::size;
 use super::receiver::listen;
 use super::relay::{Relay, eventually};
 
-/// The pause after each turn. A relay's settles and flushes would otherwise slow down the next one's turn.
+/// The pause after each turn. A relay's settles and flushes would otherwise slow down the next
+/// one's turn.
 const SETTLE: Duration = Duration::from_secs(2);
-/// The aim for one turn.
+/// Target duration of one turn.
 const TURN: Duration = Duration::from_secs(3);
-/// Messages that warm a relay up and give the size of a turn.
+/// Number of warm-up messages, which also calibrate the size of a turn.
 const WARM_UP: u64 = 2_000;
 
-/// CPU seconds of all nodes. They include what a relay does between its turns.
+/// Returns the CPU seconds of all nodes, including work between turns.
 fn cpu_seconds(relay: &mut Relay) -> f64 {
     let mut ticks = 0.0;
     for name in relay.cluster.names("") {
@@ -47,7 +49,7 @@ async fn mail_throughput_with_a_sink_and_without() {
         if rand::random_bool(0.3) {
             return 500;
         }
-        // The id holds the number of events. Parsing the body would take the relay's cores.
+        // The ID contains the event count. Parsing the body would take CPU from the relay.
         let count = request.headers["webhook-id"].split('_').nth(2).unwrap();
         counter.fetch_add(count.parse().unwrap(), Ordering::Relaxed);
         200

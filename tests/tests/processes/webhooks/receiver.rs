@@ -1,4 +1,4 @@
-//! A webhook receiver on loopback that answers as a test tells it.
+//! A scripted webhook receiver on loopback.
 
 use std::collections::{BTreeMap, HashSet};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -15,12 +15,12 @@ pub struct Request {
     pub body: String,
 }
 
-/// What a receiver accepted.
+/// The requests that a receiver accepted.
 #[derive(Clone, Default)]
 pub struct Inbox(Arc<Mutex<Vec<Request>>>);
 
 impl Inbox {
-    /// Keeps the request, and returns the status for that.
+    /// Stores the request and returns status 200.
     pub fn accept(&self, request: Request) -> u16 {
         self.0.lock().unwrap().push(request);
         200

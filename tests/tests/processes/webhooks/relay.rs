@@ -1,4 +1,4 @@
-//! A cluster with a next hop, and the sink that the manual declares.
+//! A cluster with a next hop and the manual's example webhook.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use harness::process::{Client, Cluster, Load, Sink, Spec};
 use serde_json::Value;
 
 pub const DOMAIN: &str = "hooks.test";
-/// Only a test that fails waits so long.
+/// Timeout for all waits. Only a failing test reaches it.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 
 pub fn page() -> String {
@@ -41,7 +41,7 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// The sink's secret exists, but no sink is declared yet.
+    /// Starts the cluster and creates the webhook's secret, but no EventSink yet.
     pub async fn start(queues: u32, deliveries: u32, shards: u32) -> Relay {
         let next_hop = Sink::start().await.unwrap();
         let spec = Spec {
@@ -65,7 +65,7 @@ impl Relay {
         self.cluster.files().join("secrets/orders-hook").join(file)
     }
 
-    /// Replaces a file of resources in one step.
+    /// Atomically replaces a resource file.
     pub fn write(&self, file: &str, text: &str) {
         let staged = self.cluster.files().with_file_name("staged");
         fs::write(&staged, text).unwrap();
@@ -83,7 +83,7 @@ impl Relay {
         );
     }
 
-    /// Declares the sink `orders` with a further line in its spec, and waits until it is listed.
+    /// Creates the EventSink `orders` with an extra spec line, and waits until it is listed.
     pub async fn declare(&self, url: &str, line: &str) {
         let sink = block("Declare a sink", "yaml").replace("https://shop.example", url);
         assert!(sink.contains(url));

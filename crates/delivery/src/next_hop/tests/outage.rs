@@ -1,4 +1,4 @@
-//! A site that is away for an hour, and one whose allocator is, by a simulated clock.
+//! Simulates a one-hour site outage, and an allocator outage, with a virtual clock.
 
 use std::ops::RangeInclusive;
 
@@ -13,16 +13,18 @@ use crate::site::Site;
 const NODES: u64 = 6;
 /// Items that wait for each node.
 const ITEMS: u32 = 2_000;
-/// What a node's settings allow for one site.
+/// The per-site connection limit of a node.
 const CONNECTIONS_MAX: u32 = 20;
 const OUTAGE: Duration = Duration::from_secs(3600);
-/// What a dial takes, and a transaction.
+/// Simulated duration of a dial or a transaction.
 const STEP: Duration = Duration::from_millis(100);
-/// Dials of one node during the outage: five at once, then one after each pause. Pauses double from 15 s to ten minutes.
+/// Expected dials per node during the outage: five at once, then one after each backoff. Backoffs
+/// double from 15 s to ten minutes.
 const DIALS_IN_OUTAGE: RangeInclusive<u32> = 14..=15;
-/// The longest pause, with its jitter: a node finds the host again within this time.
+/// The longest backoff, including jitter. A node reconnects within this time.
 const PAUSE_MAX: Duration = Duration::from_secs(750);
-/// The least time between the first node's return and the last one's. Without jitter they come in the same step.
+/// Minimum time between the first and last node reconnecting. Without jitter they would reconnect
+/// together.
 const SPREAD_MIN: Duration = Duration::from_secs(10);
 
 /// The queue of a site with one host.
@@ -36,22 +38,22 @@ fn site(host: &str, limits: Arc<Limits>, now: Instant) -> Arc<NextHopQueue> {
     NextHopQueue::new(via, CONNECTIONS_MAX, limits, Arc::default(), now)
 }
 
-/// A delivery node. Its connections call their next hop as those of `worker.rs` do.
+/// A simulated delivery node. Its connections use the next hop like those in `worker.rs`.
 struct Node {
     next_hop: Arc<NextHopQueue>,
     rng: SmallRng,
     /// Items that are back in the shard's queue.
     queued: Vec<DeliveryItem>,
-    /// The queue hands out nothing before then.
+    /// The queue leases nothing before this time.
     busy_until: Instant,
     dialing: u32,
     established: u32,
     offers: u32,
     failed_dials: u32,
     most_connections: u32,
-    /// When its first connection stood.
+    /// When the first connection was established.
     reconnected_at: Option<Instant>,
-    /// The numbers of the items that the host took.
+    /// The numbers of the items that the host accepted.
     taken: Vec<u32>,
 }
 
@@ -91,7 +93,7 @@ impl Node {
         self.most_connections = self.most_connections.max(self.next_hop.open());
     }
 
-    /// The queue hands out all that it has.
+    /// Leases all queued items to the node.
     fn offer(&mut self, now: Instant) {
         for work in std::mem::take(&mut self.queued) {
             self.offers += 1;
@@ -114,7 +116,7 @@ impl Node {
                 Some(pause) => {
                     self.busy_until = now + pause.duration;
                     self.queued.extend(self.next_hop.drain());
-                    // An item that was on its way meanwhile causes no dial.
+                    // An item that was in flight meanwhile causes no dial.
                     let late = self.next_hop.enqueue(work(ITEMS), now);
                     assert!(matches!(late, Enqueued::Dead(..)), "{late:?}");
                 }
@@ -147,7 +149,8 @@ impl Node {
         self.dialing += u32::from(self.next_hop.connection_closed(now));
     }
 
-    /// One connection at first. Each further one is earned by about as many successes as there are connections.
+    /// Asserts slow start: one connection at first, and another after about as many successes as
+    /// there are connections.
     fn assert_slow_start(&self) {
         let (open, successes) = (self.next_hop.open() as usize, self.taken.len());
         let needed: usize = (1..open.saturating_sub(1)).sum();
@@ -251,7 +254,7 @@ fn a_metered_site_sends_only_while_it_has_a_share() {
     let end = now + pacing::SHARE_LIFETIME;
     answer(2, end - STEP);
     assert!(next_hop.next(false, end - STEP).is_some());
-    // The second permit is fresh, but its share is over.
+    // The second permit is fresh, but its rate-limit share has expired.
     assert!(next_hop.next(true, end).is_none());
     assert!(next_hop.exceeds_share(end) && !next_hop.may_dial(true, end));
     for _ in 0..2 {

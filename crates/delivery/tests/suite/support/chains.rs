@@ -1,4 +1,4 @@
-//! CAs, and the chains of certificates that hosts show.
+//! Test CAs and server certificate chains.
 
 use std::sync::Arc;
 
@@ -58,13 +58,13 @@ impl Chain {
         Chain { version, ..self }
     }
 
-    /// What somebody shows who has copied the certificates and lacks their key.
+    /// Returns the same chain with a wrong key, as an impostor would present it.
     pub fn with_wrong_key(self) -> Chain {
         let key = KeyPair::generate().unwrap();
         Chain { key, ..self }
     }
 
-    /// The usages 1 and 3 name the host's own certificate, the others its issuer's.
+    /// Builds a TLSA record. Usages 1 and 3 match the leaf certificate, the others its issuer.
     pub fn tlsa(&self, usage: u8, selector: u8, matching: u8) -> Tlsa {
         let der = &self.certificates[usize::from(usage.is_multiple_of(2))];
         let certificate = keys::Certificate::from_der(der).unwrap();

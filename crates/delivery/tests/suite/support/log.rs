@@ -1,4 +1,4 @@
-//! What a node writes into its log, for a test to read.
+//! Captures a node's log output for tests.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -19,7 +19,7 @@ impl io::Write for LogCapture {
 }
 
 impl LogCapture {
-    /// Of this thread, until the guard is dropped.
+    /// Captures this thread's log until the guard is dropped.
     pub fn begin() -> (LogCapture, DefaultGuard) {
         let lines = LogCapture::default();
         let to = lines.clone();

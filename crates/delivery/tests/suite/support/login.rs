@@ -1,4 +1,4 @@
-//! The other side of a login: a next hop that takes it with the accounts that a test gives it.
+//! The server side of SMTP AUTH, with test-defined accounts.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -11,13 +11,13 @@ use super::remote::RemoteState;
 
 #[derive(Default)]
 pub struct Accounts {
-    /// As in the reply to EHLO; empty: nobody can log in.
+    /// The mechanisms advertised in EHLO. Empty disables AUTH.
     pub mechanisms: &'static str,
     /// A mechanism that is advertised, but always refused.
     pub unusable: Option<Mechanism>,
-    /// Passwords and tokens that are good.
+    /// Valid passwords and tokens, by username.
     pub secrets: HashMap<&'static str, String>,
-    /// Who tried, with what, and whether that was good.
+    /// Each login attempt: username, mechanism and success.
     pub tried: Vec<(String, Mechanism, bool)>,
 }
 
@@ -36,7 +36,7 @@ impl Accounts {
         }
     }
 
-    /// A line of the reply to EHLO.
+    /// Returns the AUTH line of the EHLO reply.
     pub fn offer(&self) -> String {
         match self.mechanisms {
             "" => String::new(),
@@ -55,7 +55,7 @@ impl Accounts {
     }
 }
 
-/// After `AUTH`. Gives who is logged in; nobody has no name.
+/// Runs the exchange after `AUTH`. Returns the username, or an empty string if rejected.
 pub async fn handle_auth<S: AsyncRead + AsyncWrite + Unpin>(
     seen: &Mutex<RemoteState>,
     command: &str,

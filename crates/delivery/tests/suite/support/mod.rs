@@ -1,5 +1,5 @@
-//! The world of a delivery node: a queue node that speaks the protocol over real mutual TLS, next hops that do what a
-//! test tells them, and a DNS without packets.
+//! The test environment of a delivery node: a fake queue node over real mutual TLS, scripted next
+//! hops and in-memory DNS.
 
 pub mod chains;
 pub mod log;
@@ -29,22 +29,22 @@ use remote::{Action, Remote};
 
 /// Long enough for any step on a busy machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// A next hop that says nothing is given up after this.
+/// The reply timeout for next hops.
 pub const SHORT_REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 
 pub struct TestEnv {
     pub dir: tempfile::TempDir,
     pub queue: FakeQueue,
     pub dns: Arc<Scripted>,
-    /// What nodes that start ask: `dns`, unless a test has name servers.
+    /// The resolver for new nodes. Uses `dns` unless a test runs name servers.
     pub resolver: Resolver,
     /// The port of all next hops; each has an address of its own.
     pub port: u16,
-    /// DKIM keys of nodes that start.
+    /// The DKIM keys for new nodes.
     pub keys: Arc<SigningKeys>,
-    /// With what nodes log in to smart hosts.
+    /// The nodes' smart host credentials.
     pub credentials: watch::Sender<Arc<Credentials>>,
-    /// What is declared to nodes that start.
+    /// The catalog for new nodes.
     pub catalog: Catalog,
     hosts: u8,
 }
@@ -78,7 +78,7 @@ impl TestEnv {
         }
     }
 
-    /// Declares resources to nodes that start; `PORT` stands for the port of the next hops.
+    /// Sets the catalog for new nodes. `PORT` is replaced with the next hops' port.
     pub fn declare(&mut self, text: &str) {
         let text = text.replace("PORT", &self.port.to_string());
         self.catalog = resource::load_dir(vec![("t.yaml".into(), text)]).unwrap();
@@ -103,7 +103,7 @@ impl TestEnv {
         }
     }
 
-    /// With timeouts that a busy machine does not reach.
+    /// Returns a config with timeouts long enough for a busy machine.
     pub fn long_timeout_config(&self) -> Config {
         let mut config = self.config();
         let settings = config.settings.as_mut().unwrap();
@@ -151,7 +151,7 @@ impl TestEnv {
         }
     }
 
-    /// A next hop at an address of its own, named `host`.
+    /// Starts a next hop named `host` on its own address.
     pub async fn remote(
         &mut self,
         host: &str,
@@ -161,7 +161,7 @@ impl TestEnv {
         Remote::start(address, script).await
     }
 
-    /// `domain` has this one next hop, with STARTTLS and this certificate.
+    /// Starts the only MX host of `domain`, offering STARTTLS with this certificate.
     pub async fn tls_domain(
         &mut self,
         domain: &str,
@@ -173,7 +173,7 @@ impl TestEnv {
         self.tls_remote(&host, certificate, script).await
     }
 
-    /// A next hop at an address of its own, named `host`, with STARTTLS and this certificate.
+    /// Starts a next hop named `host` on its own address, offering STARTTLS with this certificate.
     pub async fn tls_remote(
         &mut self,
         host: &str,
@@ -184,7 +184,7 @@ impl TestEnv {
         Remote::with(address, Some(certificate.acceptor()), script).await
     }
 
-    /// An address of its own for `host`.
+    /// Allocates a loopback address for `host` and adds it to DNS.
     pub fn address(&mut self, host: &str) -> SocketAddr {
         self.hosts += 1;
         let ip = IpAddr::from([127, 0, 0, self.hosts]);
@@ -193,7 +193,7 @@ impl TestEnv {
         SocketAddr::new(ip, self.port)
     }
 
-    /// The secret under this name is this one from now on.
+    /// Sets a Secret to this username and password.
     pub fn secret(&self, name: &str, username: &str, password: &str) {
         let credential = Credential {
             username: username.into(),
@@ -203,14 +203,14 @@ impl TestEnv {
         self.credential(name, credential);
     }
 
-    /// The same, with all that a secret may hold.
+    /// Sets a Secret to a full credential.
     pub fn credential(&self, name: &str, credential: Credential) {
         self.credentials.send_modify(|all| {
             Arc::make_mut(all).insert(name.into(), credential);
         });
     }
 
-    /// `domain` has this one next hop.
+    /// Starts the only MX host of `domain`.
     pub async fn domain(
         &mut self,
         domain: &str,
@@ -257,7 +257,7 @@ pub struct RunningNode {
 }
 
 impl RunningNode {
-    /// Leaves in order.
+    /// Shuts the node down gracefully.
     pub async fn shut_down(self) {
         self.shutdown.cancel();
         tokio::time::timeout(TEST_TIMEOUT, self.task)
@@ -281,7 +281,7 @@ pub fn verdicts(results: &[proto::v1::RecipientResult]) -> Vec<proto::v1::Verdic
     results.iter().map(|one| one.verdict()).collect()
 }
 
-/// Waits until `what` is some.
+/// Polls `check` until it returns a value. Panics with `what` on timeout.
 pub async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
     let until = tokio::time::Instant::now() + TEST_TIMEOUT;
     loop {

@@ -1,4 +1,5 @@
-//! A world in which domains have TLS policies: a CA that nodes know, policy hosts, and a queue that keeps records.
+//! A test environment for TLS policies: a trusted CA, MTA-STS policy hosts, and a queue that stores
+//! records.
 
 use std::sync::{Arc, Mutex};
 
@@ -17,11 +18,11 @@ pub const BODY: &str = "Subject: x\r\n\r\nbody\r\n";
 
 pub struct TlsPolicyEnv {
     pub world: TestEnv,
-    /// Nodes know it.
+    /// The CA that nodes trust.
     pub ca: Ca,
 }
 
-/// An HTTPS server that gives one answer.
+/// An HTTPS server with a fixed response.
 #[derive(Clone, Default)]
 pub struct PolicyHost {
     answer: Arc<Mutex<String>>,
@@ -29,14 +30,15 @@ pub struct PolicyHost {
     pub requests: Arc<Mutex<Vec<String>>>,
 }
 
-/// What is to become of a message.
+/// The expected outcome for a message.
 #[derive(Clone, Copy, Debug)]
 pub enum Expected {
-    /// It goes under TLS, and the text about TLS ends so.
+    /// Delivered over TLS, with a TLS description ending in this text.
     Secured(&'static str),
-    /// It goes in clear, and the result's text ends so.
+    /// Delivered in plaintext, with a result ending in this text.
     Clear(&'static str),
-    /// The host hears nothing of it: the enhanced code, and parts of the text.
+    /// Deferred without being offered to the host, with this enhanced code and these text
+    /// fragments.
     Waits(&'static str, &'static [&'static str]),
 }
 
@@ -68,7 +70,7 @@ pub fn policy(mode: &str, mx: &str) -> String {
     format!("version: STSv1\r\nmode: {mode}\r\nmx: {mx}\r\nmax_age: 86400\r\n")
 }
 
-/// A good answer with this body.
+/// Builds a 200 response with this body.
 pub fn ok_response(body: &str) -> String {
     let length = body.len();
     format!(
@@ -92,7 +94,7 @@ impl TlsPolicyEnv {
         }
     }
 
-    /// A mail server that takes everything. It offers STARTTLS if it has a chain.
+    /// Starts a mail server that accepts everything. It offers STARTTLS if given a chain.
     pub async fn host(&mut self, name: &str, chain: Option<&Chain>) -> Remote {
         let address = self.world.address(name);
         Remote::with(address, chain.map(Chain::acceptor), |_, _| Action::Normal).await
@@ -126,7 +128,7 @@ impl TlsPolicyEnv {
         host
     }
 
-    /// Sends one message and gives the result of its first attempt.
+    /// Sends one message and returns the result of its first attempt.
     pub async fn send(&self, domain: &str) -> RecipientResult {
         let id = self.world.queue.append(domain, &["a"], BODY);
         self.world.queue.results(id, 0).await.remove(0)

@@ -1,5 +1,5 @@
-//! A queue node with one shard: hands out what a test gives it while there is credit, keeps lease sessions alive until
-//! told not to, and remembers what was settled.
+//! A fake queue node with one shard. It leases a test's messages while it has credit, answers
+//! keepalives unless muted, and records settles.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -20,7 +20,7 @@ use super::eventually;
 #[derive(Default)]
 pub struct FakeQueueState {
     waiting: VecDeque<Handout>,
-    /// By message: the token of the grant now.
+    /// The latest handout and lease token of each message.
     pub leased: HashMap<Ulid, (Handout, u64)>,
     pub settled: Vec<SettleRequest>,
     pub released: Vec<Ulid>,
@@ -34,18 +34,18 @@ pub struct FakeQueueState {
     pub failing_fetches: usize,
     /// Recipients reserved today, by account.
     reserved: HashMap<String, u32>,
-    /// Each with its value and when it expires, which it never does here.
+    /// Stored records with their value and expiry time. They never actually expire.
     pub records: HashMap<Bytes, (Bytes, u64)>,
     pub record_reads: usize,
     pub refuses_records: bool,
     pub credit: i64,
     session: u64,
     token: u64,
-    /// Told with each keepalive; 0: one.
+    /// The node count sent in keepalive responses. 0 means one.
     pub delivery_nodes: u32,
-    /// Keepalives and new sessions get no answer.
+    /// If set, keepalives and new sessions get no response.
     pub ignores_sessions: bool,
-    /// Settles get no answer, and do not count.
+    /// If set, settle requests are ignored.
     pub ignores_settles: bool,
     stream: Option<mpsc::UnboundedSender<Result<LeaseEvents, Status>>>,
 }
@@ -54,11 +54,11 @@ pub struct FakeQueueState {
 pub struct FakeQueue {
     pub address: String,
     pub state: Arc<Mutex<FakeQueueState>>,
-    /// While it is there the node tells of changes.
+    /// Publishes topology changes for as long as it exists.
     topology: Arc<watch::Sender<Topology>>,
 }
 
-/// The node's side of it.
+/// The fake queue's server-side handler.
 struct QueueScript(Arc<Mutex<FakeQueueState>>);
 
 impl FakeQueue {
@@ -74,7 +74,7 @@ impl FakeQueue {
         }
     }
 
-    /// The stored format has records from now on.
+    /// Upgrades the cluster format so that it supports records.
     pub fn keep_records(&self) {
         let raise = |topology: &mut Topology| topology.state_machine = proto::client::STATE_MACHINE;
         self.topology.send_modify(raise);
@@ -131,7 +131,7 @@ impl FakeQueue {
         id
     }
 
-    /// The results of a message, as soon as it is settled for the `nth` time (from 0).
+    /// Waits until a message is settled for the `nth` time (from 0) and returns the results.
     pub async fn results(&self, id: Ulid, nth: usize) -> Vec<RecipientResult> {
         self.settle(id, nth).await.results
     }
@@ -148,7 +148,7 @@ impl FakeQueue {
         .await
     }
 
-    /// The item is handed out once more, as after its retry time.
+    /// Leases the item again, as if its retry time had come.
     pub fn requeue(&self, id: Ulid) {
         let mut state = self.state.lock().unwrap();
         let (handout, _) = state.leased[&id].clone();
@@ -172,7 +172,7 @@ impl FakeQueue {
         state.hand_out();
     }
 
-    /// The Lease stream breaks.
+    /// Breaks the Lease stream.
     pub fn break_stream(&self) {
         if let Some(stream) = self.state.lock().unwrap().stream.take() {
             let _ = stream.send(Err(Status::unavailable("the test breaks the stream")));
@@ -277,7 +277,7 @@ impl fake_queue::Script for QueueScript {
         &self,
         mut frames: Streaming<LeaseFrame>,
     ) -> Result<ResponseStream<LeaseEvents>, Status> {
-        // As the real one: whose stream it is must be known before it is answered.
+        // Like the real queue, require the hello before responding.
         let first = frames
             .message()
             .await?

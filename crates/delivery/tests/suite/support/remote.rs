@@ -1,4 +1,4 @@
-//! A next hop that does, at each verb, what a script says.
+//! A scripted SMTP server that acts as a next hop.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -9,21 +9,22 @@ use tokio_rustls::TlsAcceptor;
 
 use super::login::{self, Accounts};
 
-/// What happens at a verb: `CONNECT_TIMEOUT`, `EHLO`, `STARTTLS`, `TLS` (the handshake), `MAIL`, `RCPT`, `DATA`, `BDAT`,
-/// `CONTENT` (its beginning; what is said there ends the connection, the rest unread), `DOT`, `QUIT`.
+/// The server's action at a step: `CONNECT_TIMEOUT`, `EHLO`, `STARTTLS`, `TLS` (the handshake),
+/// `MAIL`, `RCPT`, `DATA`, `BDAT`, `CONTENT`, `DOT` or `QUIT`. A reply at `CONTENT` is sent after
+/// the first bytes and closes the connection.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// What a good server does.
+    /// Reply normally.
     Normal,
-    /// This line.
+    /// Reply with this line.
     Reply(String),
-    /// The connection ends.
+    /// Close the connection.
     Disconnect,
-    /// Nothing is said, and nothing more is read.
+    /// Stop replying and reading.
     Hang,
-    /// Octets without end come instead, none of them ends a line, and nothing more is read.
+    /// Send endless bytes without a line ending, and stop reading.
     Flood,
-    /// A good reply, after this long.
+    /// Reply normally after a delay.
     Late(std::time::Duration),
 }
 
@@ -31,19 +32,19 @@ pub fn say(line: &str) -> Action {
     Action::Reply(line.into())
 }
 
-/// One message that was taken.
+/// A message that the server accepted.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AcceptedMessage {
     pub from: String,
-    /// The whole command.
+    /// The full MAIL command.
     pub mail: String,
     pub to: Vec<String>,
     pub body: Vec<u8>,
-    /// Which connection brought it, from 0.
+    /// The zero-based index of the connection.
     pub connection: usize,
-    /// Under TLS.
+    /// Whether TLS was used.
     pub tls: bool,
-    /// Who had logged in.
+    /// The authenticated username.
     pub username: String,
 }
 
@@ -55,19 +56,19 @@ pub struct RemoteState {
     pub connections: usize,
     pub open: usize,
     pub open_max: usize,
-    /// Connections beyond these are turned away.
+    /// Maximum concurrent connections. Further ones are rejected.
     pub open_allowed: Option<usize>,
-    /// They are greeted, and hear it after MAIL.
+    /// Whether excess connections are greeted and rejected at MAIL instead.
     pub full_at_mail: bool,
-    /// How many were.
+    /// The number of excess connections rejected.
     pub rejected_connections: usize,
-    /// A second message over one connection is refused.
+    /// Whether to reject a second message on a connection.
     pub one_message_per_connection: bool,
-    /// What came together with a command is forgotten, although PIPELINING is offered.
+    /// Whether to drop pipelined commands, although PIPELINING is advertised.
     pub drops_pipelined: bool,
-    /// Who may log in, and how; nobody need.
+    /// The accounts and mechanisms for AUTH, which is optional.
     pub accounts: Accounts,
-    /// Gives a refusal for `MAIL`, `RCPT` or `DOT`, by the transaction so far.
+    /// Returns a rejection for `MAIL`, `RCPT` or `DOT`, given the transaction so far.
     pub rules: Option<Box<Rules>>,
 }
 
@@ -80,12 +81,12 @@ pub struct Remote {
     pub address: SocketAddr,
     pub seen: Arc<Mutex<RemoteState>>,
     script: Arc<Script>,
-    /// STARTTLS is offered.
+    /// If set, STARTTLS is offered.
     tls: Option<TlsAcceptor>,
 }
 
 impl Remote {
-    /// The script gets a verb, and how often this host saw it before.
+    /// Starts a server. The script receives each step's name and how often it occurred before.
     pub async fn start(
         address: SocketAddr,
         script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
@@ -93,7 +94,7 @@ impl Remote {
         Remote::with(address, None, script).await
     }
 
-    /// With STARTTLS.
+    /// Starts a server that offers STARTTLS if `tls` is set.
     pub async fn with(
         address: SocketAddr,
         tls: Option<TlsAcceptor>,
@@ -140,7 +141,8 @@ impl Remote {
             .count()
     }
 
-    /// `None`: the connection is to end.
+    /// Performs the scripted action for a step. Returns whether the reply was positive, or `None`
+    /// to close the connection.
     async fn act<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         verb: &str,
@@ -183,7 +185,7 @@ impl Remote {
         refusal.unwrap_or(good)
     }
 
-    /// One connection too many came.
+    /// Returns whether the connection limit is exceeded, and counts the rejection.
     fn is_full(&self) -> bool {
         let mut seen = self.seen.lock().unwrap();
         let full = seen.open_allowed.is_some_and(|most| seen.open > most);
@@ -204,10 +206,10 @@ impl Remote {
             return None;
         }
         let plain = self.converse(socket, connection, false, full).await?;
-        // Ready, but the handshake does not come about.
+        // The script may sabotage the handshake after STARTTLS was accepted.
         match (self.script)("TLS", self.count("STARTTLS") - 1) {
             Action::Normal => {}
-            // These octets answer the client's first flight.
+            // Respond to the client's first flight with these bytes.
             Action::Reply(octets) => {
                 let mut socket = plain.into_inner();
                 let _ = socket.read(&mut [0; 4096]).await.ok()?;
@@ -223,7 +225,7 @@ impl Remote {
         None
     }
 
-    /// Until the end, or until a handshake is to follow: gives the connection back.
+    /// Runs the SMTP dialogue. Returns the socket if a TLS handshake should follow.
     async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         mut socket: BufReader<S>,
@@ -362,7 +364,7 @@ impl Remote {
     }
 }
 
-/// Content to its final dot, as it was before dot-stuffing.
+/// Reads message content up to the final dot and undoes dot-stuffing.
 async fn content<S: AsyncRead + Unpin>(socket: &mut BufReader<S>) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {

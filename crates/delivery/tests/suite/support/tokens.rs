@@ -1,4 +1,4 @@
-//! A token endpoint on loopback that answers what a test tells it.
+//! A scripted OAuth token endpoint on loopback.
 
 use std::sync::{Arc, Mutex};
 
@@ -8,7 +8,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::Certificate;
 
-/// Status and body of the next answers.
+/// The endpoint's configured response and recorded requests.
 pub struct EndpointState {
     pub status: &'static str,
     pub body: String,
@@ -24,7 +24,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// With a certificate for `localhost`.
+    /// Starts an endpoint with a certificate for `localhost`.
     pub async fn start(certificate: &Certificate) -> Endpoint {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -47,7 +47,7 @@ impl Endpoint {
         endpoint
     }
 
-    /// Gives this token from now on.
+    /// Sets the token to return.
     pub fn set_token(&self, token: &str) {
         let body = format!(r#"{{"token_type":"Bearer","access_token":"{token}"}}"#);
         self.set_response("200 OK", &body);

@@ -1,5 +1,5 @@
-//! An edge that takes mail of others: a domain for each mode of verification, a scripted DNS, and clients whose addresses a PROXY
-//! protocol header names.
+//! Test fixture for inbound mail: an edge with one domain per verification mode, scripted DNS, and
+//! client addresses set through PROXY headers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,11 +15,12 @@ use super::{Client, DECLARED, World, catalog};
 
 /// The server of bank.example.
 pub const BANK: &str = "192.0.2.1";
-/// Anybody else.
+/// An address with no permissions.
 pub const STRANGER: &str = "198.51.100.7";
-/// May relay: see `DECLARED`.
+/// An address that `DECLARED` allows to relay.
 pub const SUBMITTER: &str = "127.9.9.9";
-/// The version of the state machine that is current, and the last without heads.
+/// The current state machine version, and the last one that does not store the relay's header
+/// fields separately.
 pub const VERSIONS: [u32; 2] = [proto::client::STATE_MACHINE, 3];
 
 pub const FROM: &str = "ceo@bank.example";
@@ -30,14 +31,14 @@ pub struct InboundFixture {
     pub dns: Arc<Scripted>,
 }
 
-/// A message as the queue has it.
+/// A message stored in the fake queue.
 pub struct StoredMessage {
     pub facts: MessageFacts,
     pub text: String,
 }
 
 impl InboundFixture {
-    /// `pool`: fields of the EdgePool's spec.
+    /// Starts the fixture. `pool` holds fields of the EdgePool's spec.
     pub async fn new(pool: &str) -> InboundFixture {
         InboundFixture::with(VERSIONS[0], pool, |_| {}).await
     }
@@ -70,7 +71,7 @@ impl InboundFixture {
         InboundFixture { world, dns }
     }
 
-    /// A client with this address that has said EHLO.
+    /// Connects from `address` and sends EHLO.
     pub async fn client(&self, address: &str) -> Client {
         let mut client = self.connect(address).await;
         assert!(
@@ -82,7 +83,7 @@ impl InboundFixture {
         client
     }
 
-    /// A client with this address that was greeted.
+    /// Connects from `address` and reads the greeting.
     pub async fn connect(&self, address: &str) -> Client {
         let header = match address.contains(':') {
             true => format!("PROXY TCP6 {address} 2001:db8::25 40000 25"),
@@ -93,7 +94,7 @@ impl InboundFixture {
         client
     }
 
-    /// The reply to a message from `FROM`.
+    /// Sends a message and returns the final reply.
     pub async fn send(&self, address: &str, to: &[&str], content: &str) -> String {
         let from = match address {
             SUBMITTER => "a@client.example",
@@ -103,12 +104,12 @@ impl InboundFixture {
         client.mail(from, to, content.as_bytes()).await
     }
 
-    /// A message that must be taken.
+    /// Sends a message, asserts that it is accepted, and returns the stored message.
     pub async fn send_accepted(&self, address: &str, to: &[&str], content: &str) -> StoredMessage {
         self.stored(&self.send(address, to, content).await)
     }
 
-    /// The message that this reply names.
+    /// Returns the stored message whose id is in `reply`.
     pub fn stored(&self, reply: &str) -> StoredMessage {
         let id = reply.strip_prefix("250 2.0.0 queued as ");
         let id = id.unwrap_or_else(|| panic!("{reply}"));
@@ -126,7 +127,7 @@ impl InboundFixture {
 }
 
 impl StoredMessage {
-    /// The first field, which must be our results, on one line.
+    /// Returns the first header field, unfolded. It must be our `Authentication-Results`.
     pub fn results(&self) -> String {
         let (field, _) = self
             .text
@@ -144,7 +145,7 @@ impl StoredMessage {
         }
     }
 
-    /// What follows our trace field, whose last line is its date.
+    /// Returns the content after our trace field, whose last line is its date.
     pub fn content(&self) -> &str {
         self.text.split_once(" +0000\r\n").unwrap().1
     }
@@ -156,7 +157,8 @@ impl StoredMessage {
     }
 }
 
-/// `DECLARED`, where inbound.example has the default mode, and off.example, enforce.example and strict.example.
+/// Returns `DECLARED`, where inbound.example has the default verification mode, plus off.example,
+/// enforce.example and strict.example.
 pub fn declared(pool: &str) -> String {
     let mut text = DECLARED.to_owned();
     let kind = "---\napiVersion: postroad.dev/v1alpha1\nkind:";
@@ -173,13 +175,14 @@ pub fn declared(pool: &str) -> String {
     text + &format!("{kind} EdgePool\nmetadata: {{name: edge}}\nspec: {{{pool}}}\n")
 }
 
-/// A message with a text of about so many octets.
+/// Returns a message with a body of about `bytes` bytes.
 pub fn large(bytes: usize) -> String {
     let line = "0123456789012345678901234567890123456789012345678901234567890123456789\r\n";
     CONTENT.to_owned() + &line.repeat(bytes / line.len())
 }
 
-/// With a signature of bank.example over all its fields, which have one line each and different names (RFC 6376 section 3.4.1, RFC 8463).
+/// Adds a DKIM signature from bank.example over all header fields, which must be single-line and
+/// have distinct names (RFC 6376 section 3.4.1, RFC 8463).
 pub fn signed(content: &str) -> String {
     let (header, body) = content.split_once("\r\n\r\n").unwrap();
     let names = header.lines().map(|line| line.split(':').next().unwrap());

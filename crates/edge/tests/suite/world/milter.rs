@@ -1,4 +1,4 @@
-//! A milter on loopback that speaks the protocol's version 6, and does what the subject of a message says.
+//! A fake milter (protocol version 6) whose verdict depends on the message's subject.
 
 use std::io;
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
-/// How it is doing. A change also holds for conversations that have begun.
+/// The milter's simulated health. A change also affects open connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Health {
     Healthy,
@@ -21,7 +21,7 @@ pub enum Health {
 pub struct Milter {
     pub address: SocketAddr,
     pub health: watch::Sender<Health>,
-    /// Of each message that it saw to its end: all that it was told but the body, one command a line.
+    /// For each completed message, a transcript of all commands except the body, one per line.
     pub transcripts: Arc<Mutex<Vec<String>>>,
 }
 
@@ -42,7 +42,7 @@ impl Milter {
         milter
     }
 
-    /// The field of an EdgePool that names it; `more` ends its entry.
+    /// Returns the EdgePool field that configures this milter. `more` is appended to its entry.
     pub fn declared(&self, more: &str) -> String {
         format!(
             "milters: [{{name: scan, address: '{}'{more}}}]",
@@ -74,7 +74,8 @@ async fn serve(
             _ => transcript += &(String::from_utf8_lossy(&packet).replace('\0', "|") + "\n"),
         }
         let replies: Vec<Vec<u8>> = match packet[0] {
-            // It may add and change fields, replace the body and quarantine, and wants every step.
+            // Negotiate all steps, and permission to add and change fields, replace the body and
+            // quarantine.
             b'O' => vec![b"O\0\0\0\x06\0\0\0\x33\0\0\0\0".into()],
             b'D' | b'A' => Vec::new(),
             b'Q' => return Ok(()),

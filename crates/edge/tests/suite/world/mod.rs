@@ -1,5 +1,6 @@
-//! An edge on loopback before a small queue node: the real client, real mutual TLS, real SMTP. The queue keeps what it
-//! gets, checks it as a real one would, and answers by the sender's local part.
+//! Test fixture: an edge on loopback with a fake queue node, using the real queue client, mutual
+//! TLS and SMTP. The fake queue stores and validates messages, and picks its response from the
+//! sender's local part.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -24,7 +25,8 @@ use tokio_util::sync::CancellationToken;
 pub mod border;
 pub mod milter;
 
-/// Anybody on loopback may send as client.example; mail for inbound.example is taken from all.
+/// Default config: loopback clients may send as client.example, and anyone may send to
+/// inbound.example.
 pub const DECLARED: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -37,7 +39,7 @@ metadata: {name: inbound, namespace: other}
 spec: {domain: inbound.example, inbound: {}}
 ";
 
-/// What the queue has.
+/// The messages and chunks stored in the fake queue.
 #[derive(Default)]
 pub struct StoreContents {
     pub messages: Vec<(MessageFacts, Bytes)>,
@@ -47,9 +49,9 @@ pub struct StoreContents {
 #[derive(Clone, Default)]
 pub struct Store {
     contents: Arc<Mutex<StoreContents>>,
-    /// Lets the messages of `slow@` go on.
+    /// Releases a blocked message from `slow@`.
     pub gate: Arc<Notify>,
-    /// A message of `slow@` has come.
+    /// Signalled when a message from `slow@` arrives.
     pub waiting: Arc<Notify>,
     /// Chunks are refused.
     pub chunks_gone: Arc<std::sync::atomic::AtomicBool>,
@@ -70,7 +72,7 @@ impl Store {
             .collect()
     }
 
-    /// `None`: there is never an answer.
+    /// Handles an append request. Returns `None` to never respond.
     async fn take(&self, request: What) -> Option<AppendOutcome> {
         let append = match request {
             What::Append(append) => append,
@@ -88,7 +90,7 @@ impl Store {
                 let chunks = contents.chunks.entry(id).or_default();
                 assert_eq!(chunks.len(), chunk.seq as usize, "chunks come in order");
                 assert!(chunk.data.len() <= edge::CHUNK_BYTES_MAX);
-                // As the real one: the row of a message names no more.
+                // Like the real queue, whose message row cannot list more chunks.
                 if chunk.seq >= edge::CHUNKS_MAX {
                     return Some(AppendOutcome::Invalid);
                 }
@@ -155,12 +157,13 @@ impl World {
         World::on(Handle::current(), adjust, give_up).await
     }
 
-    /// With the edge on a runtime of its own, so that its threads can be told from the others.
+    /// Runs the edge on the given runtime, so that its threads can be measured separately.
     pub async fn on(runtime: Handle, adjust: impl FnOnce(&mut Config), give_up: Duration) -> World {
         World::start(runtime, 3, adjust, give_up).await
     }
 
-    /// `version`: of the queue's state machine. No name exists unless `adjust` gives another resolver.
+    /// Starts the fixture with queue state machine `version`. DNS is empty unless `adjust` sets
+    /// another resolver.
     pub async fn start(
         runtime: Handle,
         version: u32,
@@ -205,7 +208,7 @@ impl World {
         }
     }
 
-    /// A client that has said EHLO.
+    /// Connects a client and sends EHLO.
     pub async fn client(&self) -> Client {
         let mut client = Client::connect(self.address).await;
         assert!(client.reply().await.starts_with("220 "));
@@ -214,7 +217,7 @@ impl World {
     }
 }
 
-/// Speaks SMTP by hand.
+/// A minimal line-based SMTP client.
 pub struct Client<S = TcpStream>(pub BufReader<S>);
 
 impl Client {
@@ -226,7 +229,7 @@ impl Client {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
-    /// The last line of the next reply; empty when the connection ended.
+    /// Returns the last line of the next reply, or an empty string if the connection closed.
     pub async fn reply(&mut self) -> String {
         loop {
             let mut line = String::new();
@@ -247,7 +250,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.reply().await
     }
 
-    /// Up to the 354.
+    /// Sends MAIL, RCPT and DATA, up to the 354 reply.
     pub async fn begin(&mut self, from: &str, to: &[&str]) {
         assert!(
             self.command(&format!("MAIL FROM:<{from}>"))
@@ -264,7 +267,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         assert!(self.command("DATA").await.starts_with("354 "));
     }
 
-    /// A whole transaction with content that needs no dot-stuffing; gives the reply to the final dot.
+    /// Runs a whole transaction and returns the reply to the final dot. `content` is not
+    /// dot-stuffed.
     pub async fn mail(&mut self, from: &str, to: &[&str], content: &[u8]) -> String {
         self.begin(from, to).await;
         self.send(content).await;
@@ -272,7 +276,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.reply().await
     }
 
-    /// What comes until the server closes.
+    /// Reads until the server closes the connection.
     pub async fn read_to_end(mut self) -> String {
         let mut rest = String::new();
         let read = tokio::time::timeout(Duration::from_secs(30), self.0.read_to_string(&mut rest));

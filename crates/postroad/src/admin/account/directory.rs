@@ -1,5 +1,5 @@
-//! The directory of resources that declares accounts. Nothing is written that nodes could not use, and a change is written only when the
-//! result says what it should and all else says what it said.
+//! Edits accounts in a resource directory. A change is written only if nodes can load the result,
+//! the account has the intended value, and all other resources are unchanged.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Write};
@@ -16,15 +16,16 @@ use crate::failure::Failure;
 use crate::resource_dir;
 use crate::secret_files::Secrets;
 
-/// Between the documents of a file.
+/// The YAML document separator.
 const DOCUMENT_SEPARATOR: &str = "---";
-/// Who may read the directory may read what is written into it.
+/// Mask for inherited permissions: anyone who can read the directory can read the files written to
+/// it.
 const FILE_MODE: u32 = 0o666;
-/// How long a command waits for others that change the same directory; each needs under a second.
+/// How long to wait for other commands that are changing the directory. Each takes under a second.
 const LOCK_WAIT: Duration = Duration::from_secs(60);
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// A directory that was read.
+/// A loaded and compiled resource directory.
 pub struct Directory {
     path: PathBuf,
     /// Name and text of each file.
@@ -34,8 +35,10 @@ pub struct Directory {
 }
 
 impl Directory {
+    /// Reads and compiles the directory.
+    ///
     /// # Errors
-    /// It cannot be read, or nodes cannot use it.
+    /// The directory is unreadable or invalid.
     pub fn read(path: &Path) -> Result<Directory, Failure> {
         let (texts, notes) = resource_dir::read_texts(path).map_err(Failure::failed)?;
         let (compiled, faults) = compile(path, texts.clone())?;
@@ -50,13 +53,14 @@ impl Directory {
         })
     }
 
-    /// Reads it for a change. Other commands wait until this is dropped; otherwise one of two
-    /// changes to the same file would be lost.
+    /// Locks and reads the directory for a change. Other commands wait until the result is dropped,
+    /// to prevent lost updates.
     ///
     /// # Errors
-    /// As for [`Directory::read`], or another process keeps it locked.
+    /// As for [`Directory::read`], or another process holds the lock for too long.
     pub fn lock(path: &Path) -> Result<Directory, Failure> {
-        // Reading reports a directory that cannot be opened. Some file systems have no locks.
+        // Ignore errors: `read` reports a directory that cannot be opened, and some file systems
+        // have no locks.
         let lock = File::open(path).ok().filter(|_| path.is_dir());
         let until = Instant::now() + LOCK_WAIT;
         while let Some(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock) {
@@ -75,17 +79,17 @@ impl Directory {
         })
     }
 
-    /// All accounts with what they say.
+    /// Returns all accounts with their settings.
     pub fn accounts(&self) -> impl Iterator<Item = (&DocumentKey, AccountBody)> {
         let documents = self.compiled.documents.iter();
         let accounts = documents.filter(|one| one.key.kind == DocumentKind::SubmissionAccount);
         accounts.filter_map(|one| Some((&one.key, AccountBody::decode(&*one.body).ok()?)))
     }
 
-    /// One of them.
+    /// Returns the account with this key.
     ///
     /// # Errors
-    /// There is none of that name.
+    /// The account does not exist.
     pub fn account(&self, key: &DocumentKey) -> Result<AccountBody, Failure> {
         let found = self.accounts().find(|(one, _)| *one == key);
         found.map(|(_, body)| body).ok_or_else(|| {
@@ -98,7 +102,8 @@ impl Directory {
         })
     }
 
-    /// The Secret that holds an account's password, where it is not a verifier of its own.
+    /// Returns the name of the Secret that holds the account's password, unless the account has an
+    /// inline verifier.
     pub fn secret_of(&self, key: &DocumentKey) -> Option<&str> {
         let mut accounts = self.compiled.accounts.iter();
         let is = |one: &&resource::AccountFile| {
@@ -107,10 +112,10 @@ impl Directory {
         accounts.find(is).map(|one| one.secret_name.as_str())
     }
 
-    /// Writes a file that is not there yet.
+    /// Creates a new file in the directory.
     ///
     /// # Errors
-    /// It is there, nodes could not use it, or it cannot be written.
+    /// The file exists, would make the directory invalid, or cannot be written.
     pub fn add(&self, name: &str, text: &str) -> Result<PathBuf, Failure> {
         let mut texts = self.texts.clone();
         texts.push((name.into(), text.into()));
@@ -135,10 +140,11 @@ impl Directory {
         }
     }
 
-    /// Changes what a file says of an account to `wanted`; `None`: to nothing. Gives the file.
+    /// Applies `change` to an account's YAML and checks that the result equals `wanted` (`None` for
+    /// removal). Returns the changed file's path.
     ///
     /// # Errors
-    /// It is written in a way that is not known here, or cannot be written.
+    /// The YAML layout is unsupported, or the file cannot be written.
     pub fn change(
         &self,
         key: &DocumentKey,
@@ -175,16 +181,17 @@ impl Directory {
     }
 }
 
-/// What the files say, with the accounts whose passwords lie beside them; and what is wrong with these.
+/// Compiles the files, including accounts with password files. Also returns any problems with the
+/// password files.
 fn compile(path: &Path, texts: Vec<(String, String)>) -> Result<(Compiled, Vec<String>), Failure> {
     let mut compiled = resource_dir::compile(path, texts).map_err(Failure::failed)?;
-    // They are compared, and go nowhere: any salt will do that is always the same.
+    // The verifiers are only compared locally, so any constant salt works.
     let found = Secrets::new(path, b"").read(&mut compiled);
     Ok((compiled, found.faults))
 }
 
-/// The text with the change made in the document that declares the account. `None`: it has no such
-/// document, or the change does not fit it.
+/// Applies `change` to the YAML document that declares the account. Returns `None` if there is no
+/// such document or the change does not apply.
 fn change_account(text: &str, key: &DocumentKey, change: &YamlEdit<'_>) -> Option<String> {
     let mut documents = vec![String::new()];
     for line in text.split_inclusive('\n') {
@@ -201,9 +208,10 @@ fn change_account(text: &str, key: &DocumentKey, change: &YamlEdit<'_>) -> Optio
     Some(documents.concat())
 }
 
-/// Replaces a file at once, for its readers. One that declares nothing any more goes: an empty one looks like an accident to nodes.
+/// Replaces a file atomically. Deletes the file if it no longer declares anything, because nodes
+/// treat an empty file as an accident.
 fn write(file: &Path, text: &str) -> io::Result<()> {
-    // What a link leads to is changed, not the link.
+    // Change a symlink's target, not the link.
     let (link, file) = (file, file.canonicalize()?);
     if declares_nothing(text) {
         // Nodes reject a directory with a dangling link.
@@ -223,10 +231,11 @@ fn write(file: &Path, text: &str) -> io::Result<()> {
     fs::rename(new, file)
 }
 
-/// For the same people as something that is there: this command is often typed by root, and a node runs as somebody else.
+/// Copies permissions and ownership from `like`. This command is often run as root, while nodes run
+/// as another user.
 fn copy_ownership_and_mode(file: &File, like: &fs::Metadata) -> io::Result<()> {
     file.set_permissions(fs::Permissions::from_mode(like.mode() & FILE_MODE))?;
-    // Only root may give a file away. Anybody else is mostly the owner.
+    // Only root may change the owner. Other users usually are the owner already.
     let _ = fchown(file, Some(like.uid()), Some(like.gid()));
     Ok(())
 }
@@ -257,7 +266,7 @@ mod tests {
         directory.change(&key, change, None).unwrap();
     }
 
-    /// Each try compiles the whole directory.
+    /// Each attempt compiles the whole directory.
     #[test]
     fn a_change_is_tried_on_one_document_only() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Whether a change of a directory has reached the running nodes.
+//! Checks whether running nodes have applied a change to a resource directory.
 
 use std::path::Path;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use crate::admin::table::plain;
 use crate::failure::Failure;
 use crate::resource_dir::socket::{self, NotInEffect};
 
-/// What became of a change that is saved.
+/// The rollout status of a saved change.
 pub struct RolloutStatus<'a> {
     dir: &'a Path,
-    /// The number of nodes that use it; `None` if they were not asked.
+    /// The number of nodes that applied the change, or `None` if nodes were not queried.
     nodes: Option<Result<usize, NotInEffect>>,
 }
 
@@ -24,13 +24,13 @@ impl RolloutStatus<'_> {
         RolloutStatus { dir, nodes }
     }
 
-    /// At least one node uses the change, and none lacks it.
+    /// Returns whether at least one node applied the change and none failed to.
     pub fn is_confirmed(&self) -> bool {
         matches!(self.nodes, Some(Ok(1..)))
     }
 
-    /// Prints `in_effect` only if that is true. Otherwise it says what was `saved`, and when that
-    /// applies.
+    /// Prints `in_effect` if the change is confirmed. Otherwise prints `saved` and when the change
+    /// will apply.
     pub fn print(&self, in_effect: &str, saved: &str) {
         let dir = self.dir.display();
         match self.nodes {
@@ -44,8 +44,10 @@ impl RolloutStatus<'_> {
         }
     }
 
+    /// Converts the status into the command's result.
+    ///
     /// # Errors
-    /// A node rejected the directory, or did not answer.
+    /// A node rejected the directory or did not respond.
     pub fn into_result(self) -> Result<(), Failure> {
         let Some(Err(error)) = self.nodes else {
             return Ok(());

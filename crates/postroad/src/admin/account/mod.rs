@@ -32,15 +32,15 @@ use effect::RolloutStatus;
 use shown::ClientSettings;
 use text::NewAccount;
 
-/// Namespace whose accounts have only their name in the file's.
+/// The namespace that is omitted from account file names.
 const DEFAULT_NAMESPACE: &str = "default";
-/// Where `postroad up` listens by default.
+/// The default listen address of `postroad up`.
 const UP_SERVER: &str = "127.0.0.1:2525";
 
-/// Makes or changes an account.
+/// Runs a `postroad account` subcommand.
 ///
 /// # Errors
-/// Code 1 when it cannot be done or a running node does not use it, 2 when it makes no sense.
+/// Exit code 1 if the change fails or a running node does not apply it, 2 for invalid usage.
 pub async fn run(command: AccountCommand) -> Result<(), Failure> {
     match command {
         AccountCommand::Add(settings) => add(&settings).await,
@@ -56,7 +56,7 @@ fn key(namespace: &str, name: &str) -> DocumentKey {
     DocumentKey::new(DocumentKind::SubmissionAccount, namespace, name)
 }
 
-/// The new password, and whether a person must be told.
+/// Returns the new password, and whether it was generated and so must be printed.
 fn new_password(from_stdin: bool) -> Result<(Secret, bool), Failure> {
     match from_stdin {
         true => Ok((password::from_stdin()?, false)),
@@ -105,7 +105,7 @@ async fn add(settings: &AccountAdd) -> Result<(), Failure> {
     }
     let file = match namespace.as_str() {
         DEFAULT_NAMESPACE => format!("account-{name}.yaml"),
-        // No name has a dot.
+        // The dot is unambiguous, because names contain none.
         other => format!("account-{name}.{other}.yaml"),
     };
     let file = directory.add(&file, &account.yaml())?;
@@ -116,7 +116,8 @@ async fn add(settings: &AccountAdd) -> Result<(), Failure> {
     effect.into_result()
 }
 
-/// The first account makes `up` offer STARTTLS, which breaks clients that verify certificates.
+/// Returns the warning that the first account makes `up` offer STARTTLS, which breaks clients that
+/// verify certificates.
 pub(super) fn certificate_note(data: &Path) -> String {
     format!(
         "Logins need TLS, so the relay offers STARTTLS to all clients once it has an account.\n\
@@ -133,11 +134,11 @@ pub(super) struct FirstAccount {
     pub file_name: String,
     pub yaml: String,
     pub username: String,
-    /// For the application, with the generated password.
+    /// The SMTP settings to print for the application, including the generated password.
     pub settings: String,
 }
 
-/// An account that may send as any address of `domain`. Nothing is written.
+/// Builds an account that may send as any address of `domain`. Writes nothing.
 pub(super) fn first_account(name: &str, domain: &str) -> FirstAccount {
     let password = password::generate();
     let verifier = Verifier::from_password(password.expose(), rand::random()).to_string();
@@ -164,7 +165,8 @@ pub(super) fn first_account(name: &str, domain: &str) -> FirstAccount {
     }
 }
 
-/// What nodes would refuse is refused here: nobody sees it before the resource is used.
+/// Validates the account as nodes would. Otherwise errors would only appear when the resource is
+/// used.
 fn validate_account(settings: &AccountAdd, verifier: &str) -> Result<(), Failure> {
     let spec = SubmissionAccountSpec {
         username: settings.username.clone(),
@@ -185,8 +187,8 @@ fn validate_account(settings: &AccountAdd, verifier: &str) -> Result<(), Failure
     })
 }
 
-/// Where it was written, when it counts, and what the application needs. The password is printed
-/// even if the change is not in effect, because nothing else has it.
+/// Prints the file, the rollout status and the application's SMTP settings. The password is printed
+/// even if the change is not in effect, because it is not stored anywhere.
 fn print_result(
     output: Output,
     effect: &RolloutStatus<'_>,
@@ -213,7 +215,7 @@ fn print_result(
 async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
     let account = &settings.account;
     let (dir, name) = (&account.files, &account.name);
-    // Before the lock: a person may be slow to type it.
+    // Read the password before taking the lock, because typing may be slow.
     let (password, is_new) = new_password(settings.password_stdin)?;
     let directory = Directory::lock(dir)?;
     let key = key(&account.namespace, name);
@@ -240,7 +242,8 @@ async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
         )));
     }
     let newest: Option<Verifier> = before.verifiers.first().and_then(|one| one.parse().ok());
-    // Clients that prove a password can have either only where both are hashed alike.
+    // Reuse the salt: challenge-response clients can use either password only if both are hashed
+    // the same way.
     let salt = newest.and_then(|one| one.salt());
     let salt = salt.unwrap_or_else(rand::random);
     let verifier = Verifier::from_password(password.expose(), salt).to_string();
@@ -351,7 +354,8 @@ async fn set_state(account: &AccountNamed, suspended: bool) -> Result<(), Failur
         directory.change(&key, &change, Some(&wanted))?;
     }
     drop(directory);
-    // Also if the file said so already: a node may have rejected that change.
+    // Wait even if the file was already in this state, because a node may have rejected that
+    // change.
     let effect = RolloutStatus::wait(&account.files, account.wait.seconds).await;
     effect.print(
         &format!("account {} {description}", account.name),

@@ -1,4 +1,5 @@
-//! What an application is told to log in: printed once, for only the person who reads it knows the password.
+//! Formats the SMTP login settings for an application. They are printed only once, because the
+//! password is not stored.
 
 use std::fmt::Write;
 
@@ -7,14 +8,14 @@ use serde_json::{Value, json};
 
 use crate::admin::table::plain;
 
-/// Where a server has no port of its own in what was typed (RFC 6409).
+/// The default port if the server is given without one (RFC 6409).
 const SUBMISSION_PORT: &str = "587";
 
-/// The settings of an application.
+/// The SMTP settings that an application needs to log in.
 pub struct ClientSettings<'a> {
     pub server: &'a str,
     pub username: &'a str,
-    /// `None`: who made the account has it.
+    /// The generated password, or `None` if the user supplied one.
     pub password: Option<&'a Secret>,
     pub senders: &'a [String],
 }
@@ -28,7 +29,7 @@ impl ClientSettings<'_> {
         (host.trim_matches(['[', ']']), port)
     }
 
-    /// For people.
+    /// Formats the settings as text.
     pub fn lines(&self) -> String {
         let (host, port) = self.host_and_port();
         let senders: Vec<String> = self.senders.iter().map(|one| sender(one)).collect();
@@ -45,7 +46,7 @@ impl ClientSettings<'_> {
             ("password", password),
             ("sender", &senders.join(", ")),
         ] {
-            // A String takes everything.
+            // Writing to a `String` cannot fail.
             let _ = writeln!(text, "{name:<12}{}", plain(value));
         }
         if self.password.is_some() {
@@ -54,7 +55,7 @@ impl ClientSettings<'_> {
         text
     }
 
-    /// For programs.
+    /// Returns the settings as JSON.
     pub fn json(&self) -> Value {
         let (host, port) = self.host_and_port();
         json!({ "host": host, "port": port.parse::<u16>().ok(), "encryption": "STARTTLS",

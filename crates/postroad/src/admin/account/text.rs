@@ -1,5 +1,5 @@
-//! The text of an account, and changes of it that leave all else in a person's file as it is. Whether a change did what it should is
-//! seen by reading the result (`directory.rs`): a file may be written in ways that are not known here.
+//! Generates and edits an account's YAML while preserving the rest of the user's file. The file may
+//! use an unsupported layout, so `directory.rs` verifies each edit by compiling the result.
 
 use serde_json::{Value, json};
 
@@ -13,7 +13,7 @@ pub struct NewAccount<'a> {
 }
 
 impl NewAccount<'_> {
-    /// For a file. JSON's strings are YAML's too.
+    /// Renders the resource as YAML. JSON string literals are also valid YAML.
     pub fn yaml(&self) -> String {
         let senders: Vec<String> = self
             .senders
@@ -35,7 +35,7 @@ impl NewAccount<'_> {
         )
     }
 
-    /// For programs.
+    /// Returns the resource as JSON.
     pub fn json(&self) -> Value {
         let mut spec =
             json!({ "senders": self.senders, "state": "Active", "verifiers": [self.verifier] });
@@ -47,10 +47,10 @@ impl NewAccount<'_> {
     }
 }
 
-/// What a change does to the text of one resource; `None`: it is written in another way.
+/// An edit of one resource's YAML. Returns `None` if the layout is unsupported.
 pub type YamlEdit<'a> = dyn Fn(&str) -> Option<String> + 'a;
 
-/// The new verifier stands first, and of the former ones the newest stays.
+/// Inserts the verifier `new` first, and keeps only the newest of the `former` verifiers.
 pub fn with_verifier(text: &str, former: &[String], new: &str) -> Option<String> {
     match former {
         [only] => {
@@ -68,14 +68,14 @@ pub fn with_verifier(text: &str, former: &[String], new: &str) -> Option<String>
     }
 }
 
-/// Without the line of this verifier.
+/// Removes the line that contains the verifier `removed`.
 pub fn without_verifier(text: &str, removed: &str) -> Option<String> {
     let mut lines = text.split_inclusive('\n');
     let line = lines.find(|line| line.contains(removed))?;
     Some(text.replacen(line, "", 1))
 }
 
-/// With this state, whatever there was before.
+/// Sets the `state` field, adding it if missing.
 pub fn with_state(text: &str, state: &str) -> Option<String> {
     let lines = || text.split_inclusive('\n');
     let indent = |line: &str| line[..line.len() - line.trim_start().len()].to_owned();

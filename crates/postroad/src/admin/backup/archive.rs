@@ -16,15 +16,15 @@ pub const SUPPRESSIONS: &str = "suppressions.csv";
 pub const PARTS: [&str; 6] = ["files", "tls", "seal", "ca", "up-tls", "up-seal"];
 /// Files that mark the data directory of `up` or of a queue node.
 pub const NODE_MARKER_FILES: [&str; 2] = ["up.json", "IDENTITY"];
-/// Bytes of one entry: the largest file that `suppress import` reads.
+/// Maximum bytes per entry, equal to the largest file that `suppress import` reads.
 pub const ENTRY_BYTES_MAX: u64 = 512 << 20;
-/// Bytes of the unpacked archive, which is checked in memory before anything is written.
+/// Maximum bytes of the unpacked archive, which is validated in memory before anything is written.
 pub const TOTAL_BYTES_MAX: u64 = 1 << 30;
 
 /// File contents by path in the archive, without the manifest.
 pub type Contents = BTreeMap<PathBuf, Vec<u8>>;
 
-/// Why an archive was refused.
+/// The reason that an archive was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ArchiveError {
     #[error("unreadable or damaged archive: {0}")]
@@ -57,7 +57,7 @@ impl Read for CountingReader<'_> {
     }
 }
 
-/// Calls `advance` with the size in bytes of each piece of `contents` that it packs.
+/// Writes the archive, calling `advance` with the size in bytes of each chunk of `contents` packed.
 pub fn write(
     out: impl Write,
     contents: &Contents,
@@ -145,7 +145,8 @@ fn entry_count(manifest: &[u8]) -> Result<u64, ArchiveError> {
     }
 }
 
-/// A node that gets its identity back without its log would forget its Raft votes.
+/// Returns whether `path` may be in a backup. Node identity files may not: a node restored without
+/// its log would forget its Raft votes.
 fn is_allowed(path: &Path) -> bool {
     let is_plain = |component: Component| matches!(component, Component::Normal(_));
     path == Path::new(SUPPRESSIONS)

@@ -13,7 +13,7 @@ use crate::failure::Failure;
 use crate::first_start::{seal_dir, tls_dir};
 use crate::settings::{Connection, Directories};
 
-/// A folder of the archive, and where it is on this machine.
+/// A folder of the archive and its local directory.
 struct Part {
     name: &'static str,
     description: &'static str,

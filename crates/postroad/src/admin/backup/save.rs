@@ -21,7 +21,7 @@ use crate::failure::Failure;
 use crate::input;
 use crate::settings::Backup;
 
-/// Starts the names under which queue nodes store their own state, such as pauses.
+/// Prefix of the config writer names under which queue nodes store their own state, such as pauses.
 const INTERNAL_WRITER_PREFIX: &str = "postroad-";
 
 pub async fn run(flags: Backup) -> Result<(), Failure> {
@@ -110,7 +110,8 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The queue keeps compiled documents, with secrets bound to its cluster id, and not their source.
+/// Explains why applied config is not backed up. The queue stores compiled documents, with secrets
+/// bound to its cluster id, not their source.
 fn applied_note(what: &str) -> String {
     format!(
         "Not included: the configuration stored in the queue ({what}), which cannot be restored \
@@ -142,8 +143,8 @@ fn holds_queue(dir: &Path) -> bool {
     NODE_MARKER_FILES.iter().any(|mark| dir.join(mark).exists())
 }
 
-/// Adds the files below `dir`. Links are followed, because certificates often are links; the
-/// system's limit on links in a path ends a loop with an error. `remaining_bytes` counts bytes.
+/// Adds the files under `dir`. Follows symlinks, because certificates often are links; the OS link
+/// limit ends a loop with an error. `remaining_bytes` is the remaining size budget in bytes.
 fn collect(
     dir: &Path,
     name: &Path,
@@ -177,7 +178,8 @@ fn cannot_save(path: &Path, error: impl Display) -> Failure {
     Failure::Failed(format!("cannot back up {}: {error}", path.display()))
 }
 
-/// The file gets its name only after it has passed the checks of `restore`.
+/// Writes the archive to a temporary file, and renames it only after it passes the checks of
+/// `restore`.
 fn write_atomically(path: &Path, contents: &Contents) -> io::Result<()> {
     let temporary = path.with_file_name(format!(".postroad-{}.tmp", uuid::Uuid::new_v4()));
     let file = File::options()

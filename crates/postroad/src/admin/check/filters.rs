@@ -1,4 +1,4 @@
-//! Milters and block lists, for people and for programs.
+//! Describes milters and block lists as text and JSON.
 
 use resource::{BlockListAction, BlockListSettings, MilterFailure, MilterMail, MilterSettings};
 use serde_json::{Value, json};

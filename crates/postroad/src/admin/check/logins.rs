@@ -1,4 +1,4 @@
-//! Who logs in here, and where the relay logs in itself.
+//! Describes accounts, listeners and smart host logins.
 
 use prost::Message;
 use resource::document::DomainBody;
@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 
 use super::meaning::{OTHER_DOMAIN, describe_target};
 
-/// Domains whose mail has smart hosts of its own, with these.
+/// Returns the sender domains that have their own smart hosts, each with a description of those
+/// hosts.
 pub fn domain_smart_hosts(compiled: &Compiled, catalog: &Catalog) -> Vec<(String, String)> {
     let documents = compiled.documents.iter();
     let domains = documents.filter(|one| one.key.kind == DocumentKind::RelayDomain);
@@ -30,7 +31,7 @@ pub fn domain_smart_hosts(compiled: &Compiled, catalog: &Catalog) -> Vec<(String
     ways.collect()
 }
 
-/// For people: in their order, and with what they are logged in to.
+/// Describes the smart hosts in order, with their credentials.
 pub fn smart_hosts(hosts: &[SmartHost]) -> String {
     let host = |host: &SmartHost| {
         let login = match &host.login {
@@ -65,7 +66,7 @@ fn senders(account: &Account) -> Vec<String> {
     account.senders().map(ToString::to_string).collect()
 }
 
-/// For people.
+/// Describes an account as text.
 pub fn account(account: &Account) -> String {
     let senders = senders(account).join(", ");
     let caveat = match (account.suspended, account.verifiers.is_empty()) {
@@ -79,7 +80,7 @@ pub fn account(account: &Account) -> String {
     )
 }
 
-/// For programs.
+/// Describes an account as JSON.
 pub fn account_json(account: &Account) -> Value {
     json!({ "username": &*account.username, "tenant": &*account.tenant, "class": &*account.class,
             "senders": senders(account), "suspended": account.suspended, "passwords": account.verifiers.len(),
@@ -87,7 +88,7 @@ pub fn account_json(account: &Account) -> Value {
             "messages_per_hour": account.messages_per_hour, "recipients_per_hour": account.recipients_per_hour })
 }
 
-/// For people.
+/// Describes a listener as text.
 pub fn listener(listener: &ListenerSettings) -> String {
     let logins = match listener.auth {
         AuthUse::Off => "no logins",
@@ -97,7 +98,7 @@ pub fn listener(listener: &ListenerSettings) -> String {
     format!("port {} takes {logins}", listener.declared_port)
 }
 
-/// For programs.
+/// Describes a listener as JSON.
 pub fn listener_json(listener: &ListenerSettings) -> Value {
     json!({ "name": &*listener.name, "port": listener.declared_port, "submission": listener.submission,
             "auth": listener.auth,

@@ -1,4 +1,4 @@
-//! All that a directory says, for people and for programs.
+//! Summarizes a resource directory as text and JSON.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ use serde_json::{Value, json};
 use super::{SigningKeyInfo, filters, logins, reach, sinks};
 use crate::admin::table::{size, span};
 
-/// A domain that nobody declares.
+/// A domain that is never declared, used to look up the default route.
 pub(super) const OTHER_DOMAIN: &str = "other.invalid";
 
-/// For programs.
+/// Returns the summary as JSON.
 pub fn json(compiled: &Compiled, signing: &[SigningKeyInfo<'_>], warnings: &[String]) -> Value {
     let catalog = compiled.catalog();
     let senders = catalog.senders().map(|(domain, network, principal)| {
@@ -86,12 +86,12 @@ fn delivery_json(pool: &DeliverySettings, hostname: Option<&str>) -> Value {
             "final_reply_seconds": pool.final_reply_timeout.as_secs(), "drain_seconds": pool.drain.as_secs() })
 }
 
-/// 0: no limit.
+/// Returns the limits as JSON. 0 means no limit.
 fn limits_json(limits: SharedLimits) -> Value {
     json!({ "connections": limits.connections, "messages_per_second": limits.per_second, "messages_per_hour": limits.per_hour })
 }
 
-/// All that is in force, the built-in providers and rules too.
+/// Returns the effective pacing config as JSON, including built-in providers and rules.
 fn pacing_json(pacing: &Pacing) -> Value {
     let providers = pacing.providers().map(|one| {
         let mx: Vec<&str> = one.mx.iter().map(|suffix| &**suffix).collect();
@@ -110,7 +110,7 @@ fn pacing_json(pacing: &Pacing) -> Value {
             "replies": replies.collect::<Vec<_>>() })
 }
 
-/// For people. Of pools and times only what is declared.
+/// Returns the summary as text lines. Pools and timings appear only if they are declared.
 pub fn lines(compiled: &Compiled, signing: &[SigningKeyInfo<'_>]) -> Vec<String> {
     let catalog = compiled.catalog();
     let (inbound, networks) = catalog.counts();
@@ -224,7 +224,7 @@ fn cluster(catalog: &Catalog) -> Vec<String> {
     ]
 }
 
-/// What differs from the built-in providers and rules.
+/// Describes the pacing settings that differ from the built-in providers and rules.
 fn describe_pacing(pacing: &Pacing) -> Vec<String> {
     let built_in = Pacing::default();
     let mut lines = Vec::new();
@@ -344,7 +344,7 @@ fn next_hop(catalog: &Catalog, domain: &str) -> String {
     }
 }
 
-/// A server, and how mail goes there unless by the default.
+/// Formats a target with its non-default TLS settings.
 pub(super) fn describe_target(target: &Target) -> String {
     let tls = match target.tls {
         TlsPolicy::Opportunistic => "",

@@ -1,4 +1,4 @@
-//! Who gets mail from a relay for tests: `spec.delivery` of the RelayCluster.
+//! Describes the recipient restrictions of a test relay: `spec.delivery` of the RelayCluster.
 
 use prost::Message;
 use resource::document::ClusterBody;
@@ -27,7 +27,7 @@ pub fn catch(cluster: &ClusterBody) -> Value {
     )
 }
 
-/// For people; `None` if everybody gets mail.
+/// Describes the restrictions as text. Returns `None` if delivery is unrestricted.
 pub fn line(cluster: &ClusterBody) -> Option<String> {
     let only = format!(
         "mail is delivered only to {} (delivery.onlyTo); all other mail",

@@ -7,7 +7,7 @@ fn kinds(sink: &Sink) -> Vec<&'static str> {
     sink.kinds.iter().map(|kind| kind.as_str()).collect()
 }
 
-/// For people.
+/// Describes an EventSink as text.
 pub fn line(sink: &Sink) -> String {
     let kinds = match sink.kinds.is_empty() {
         true => "all".to_owned(),
@@ -31,7 +31,7 @@ pub fn line(sink: &Sink) -> String {
     )
 }
 
-/// For programs.
+/// Describes an EventSink as JSON.
 pub fn to_json(sink: &Sink) -> Value {
     json!({ "namespace": sink.namespace, "name": sink.name, "url": sink.url, "all_tenants": sink.all_tenants,
             "events": kinds(sink), "classes": sink.classes, "batch_events": sink.batch_events,

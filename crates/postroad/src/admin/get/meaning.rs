@@ -1,4 +1,4 @@
-//! What a document says, for people and for programs.
+//! Summarizes a config document as text and JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,11 +13,12 @@ use serde_json::{Value, json};
 
 use crate::admin::check::{reach, sinks};
 
-/// Tenants' domains that have signing keys in the queue. What a RelayDomain says of signatures is a wish.
+/// The (tenant, domain) pairs that have signing keys in the queue. A RelayDomain's signing settings
+/// do not guarantee that a key exists.
 pub struct SignedDomains(BTreeSet<(String, String)>);
 
 impl SignedDomains {
-    /// By the keys of all documents, and the bodies of those that everybody may read.
+    /// Builds the set from all document keys and the bodies of the unrestricted documents.
     pub fn from_documents<'a>(
         documents: impl Iterator<Item = &'a str>,
         bodies: &BTreeMap<String, Bytes>,
@@ -31,14 +32,16 @@ impl SignedDomains {
         SignedDomains(named.filter_map(domain).collect())
     }
 
-    /// A wildcard without keys of its own has those of the domain that it is below.
+    /// Returns whether the domain has a signing key. A wildcard without its own keys uses those of
+    /// its parent domain.
     fn has(&self, tenant: &str, domain: &str) -> bool {
         let has = |domain: &str| self.0.contains(&(tenant.into(), domain.into()));
         has(domain) || has(apex(domain))
     }
 }
 
-/// A body: `says` for people, `body` for programs.
+/// Describes a document body as a JSON object, with a text summary in `says` and the fields in
+/// `body`.
 pub fn of(key: &str, body: &[u8], signed: &SignedDomains) -> Value {
     let description = match key.split('/').next() {
         Some("RelayDomain") => DomainBody::decode(body)
@@ -93,7 +96,7 @@ fn target(target: &TargetBody) -> String {
 }
 
 fn domain(mut body: DomainBody, signed: &SignedDomains) -> Value {
-    // By the name in the document: that of a retired domain is nobody's.
+    // Look up by the name in the document. For a retired domain that name matches nothing.
     let has_key = signed.has(&body.tenant, &body.domain);
     let retired = body.retired.take();
     let is_retired = retired.is_some();
@@ -151,7 +154,7 @@ fn domain(mut body: DomainBody, signed: &SignedDomains) -> Value {
                       "retired": is_retired } })
 }
 
-/// Which addresses exist: for people, where it is not all, and for programs.
+/// Describes recipient validation as text (empty if any address is accepted) and as JSON.
 fn recipients(body: Option<&RecipientsBody>) -> (String, Value) {
     match body {
         None => (String::new(), json!({ "mode": "Any" })),
@@ -205,7 +208,7 @@ fn limits(body: Option<&LimitsBody>) -> Value {
     json!({ "messages_per_hour": some(body.messages_per_hour), "recipients_per_hour": some(body.recipients_per_hour) })
 }
 
-/// What is kept of its passwords is shown to nobody.
+/// Describes an account. Password verifiers are never shown.
 fn account(body: AccountBody) -> Value {
     let caveat = match (body.suspended, body.verifiers.is_empty()) {
         (true, _) => ", suspended",
@@ -222,14 +225,14 @@ fn account(body: AccountBody) -> Value {
         "suspended": body.suspended, "passwords": body.verifiers.len(), "limits": limits(body.limits.as_ref()) } })
 }
 
-/// `null`: not written; 0: no limit.
+/// Returns the limits as JSON. `null` means unset, and 0 means no limit.
 fn shared_limits(body: Option<SharedLimitsBody>) -> Value {
     let body = body.unwrap_or_default();
     json!({ "connections": body.connections, "messages_per_second": body.messages_per_second,
             "messages_per_hour": body.messages_per_hour })
 }
 
-/// What a cluster changes of the built-in pacing: for people, and for programs.
+/// Describes the cluster's overrides of the built-in pacing, as text and as JSON.
 fn pacing(body: &PacingBody) -> (String, Value) {
     let some = |number: u32| (number > 0).then_some(number);
     let providers = body.providers.iter().map(|one| {

@@ -18,7 +18,7 @@ use super::{CATCH_UP_PAUSE, HOUR_MS, PAGE_EVENTS};
 use crate::admin::progress::Progress;
 use crate::settings::history::Column;
 
-/// Items in the cache, which then takes about 40 MB. It is emptied when it is full.
+/// Maximum cached queue items, about 40 MB. The cache is cleared when full.
 const CACHED_ITEMS_MAX: usize = 250_000;
 
 /// The principal of an `accepted` event, such as `account shop@default of default`. It is empty
@@ -121,14 +121,14 @@ impl AccountReader {
     }
 }
 
-/// A report that selects or groups by account. `by` takes the place of `query.by`.
+/// Builds a report that filters or groups by account. `by` replaces `query.by`.
 pub async fn report(
     history: HistoryClient,
     query: &ReportQuery,
     by: &[Column],
     account: Option<&str>,
 ) -> Result<Table, CallError> {
-    // An ordinary report supplies the span that is covered, and the gaps in it.
+    // A regular report supplies the covered time span and its gaps.
     let coverage = ReportQuery {
         by: vec![Dimension::Tenant],
         ..query.clone()

@@ -99,11 +99,11 @@ struct Printer {
     account: Option<(String, AccountReader)>,
     output: Output,
     printed: Cell<bool>,
-    /// The current outage has been reported.
+    /// Whether the current outage has been reported.
     unreachable: Cell<bool>,
 }
 
-/// What is left to print of one shard's past.
+/// One shard's past events that remain to be printed.
 struct Backlog {
     page: VecDeque<Event>,
     next: EventId,
@@ -179,7 +179,7 @@ impl Printer {
         Ok(())
     }
 
-    /// Prints a shard's new events until nobody reads them. It outlasts an outage of the queue.
+    /// Prints a shard's new events until stdout is closed. Keeps retrying during a queue outage.
     async fn follow(&self, mut cursor: EventId) -> Result<(), Failure> {
         while !out::is_closed() {
             match self.read(cursor, HISTORY_WAIT_MAX).await {

@@ -1,4 +1,4 @@
-//! `postroad trace`, `log` and `report`: what happened to mail.
+//! `postroad trace`, `log` and `report`: queries of the event history.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub mod trace;
 const HOUR_MS: u64 = 3_600_000;
 /// Events in one read. A page of every shard may be in memory at once.
 const PAGE_EVENTS: usize = 1_000;
-/// The pause after a read from a replica that is behind the one that was asked before.
+/// Delay after reading from a replica that lags behind the previously queried one.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(200);
 
 /// The events that the flags select.

@@ -102,7 +102,7 @@ fn has_more(report: &Table) -> bool {
     shown < report.total.events()
 }
 
-/// What the rows leave out.
+/// Returns notes about data missing from the report.
 pub fn notes(query: &ReportQuery, report: &Table) -> String {
     let mut text = String::new();
     if has_more(report) {

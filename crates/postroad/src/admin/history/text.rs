@@ -1,4 +1,4 @@
-//! The parts of an event in words. Callers pass them through `plain` before printing.
+//! Formats the parts of an event as text. Callers pass the results through `plain` before printing.
 
 use events::{Attempt, Detail, Event};
 
@@ -10,7 +10,7 @@ pub fn time(ms: u64) -> String {
     time.unwrap_or(jiff::Timestamp::MAX).to_string()
 }
 
-/// A time to come, also as seen from now: `2026-11-03T14:00:00Z (in 5m 0s)`.
+/// Formats a future time with its offset from now: `2026-11-03T14:00:00Z (in 5m 0s)`.
 pub fn time_ahead(at_ms: u64, now_ms: u64) -> String {
     format!(
         "{} (in {})",
@@ -19,7 +19,7 @@ pub fn time_ahead(at_ms: u64, now_ms: u64) -> String {
     )
 }
 
-/// `38ms`, `2.5s`, `12m 5s`.
+/// Formats a duration, like `38ms`, `2.5s` or `12m 5s`.
 pub fn duration(ms: u64) -> String {
     match ms {
         0..1_000 => format!("{ms}ms"),
@@ -33,7 +33,7 @@ pub fn or_fallback<'a>(text: &'a str, fallback: &'a str) -> &'a str {
     if text.is_empty() { fallback } else { text }
 }
 
-/// What the host answered, or what went wrong.
+/// Returns the host's reply, or the error if there was none.
 pub fn reply(attempt: &Attempt) -> String {
     let Attempt {
         code,
@@ -48,7 +48,7 @@ pub fn reply(attempt: &Attempt) -> String {
     }
 }
 
-/// What an event says beyond its kind.
+/// Describes an event's details, excluding its kind.
 pub fn detail(event: &Event) -> String {
     match &event.detail {
         Detail::None => String::new(),

@@ -1,6 +1,7 @@
-//! One message: the steps of each recipient, and a verdict.
+//! The timeline of one message: each recipient's events and final status.
 //!
-//! Only the queue can say that a recipient still waits, because a final event may be missing from the history.
+//! Only the queue can confirm that a recipient is still pending, because the history may lack a
+//! final event.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,7 @@ const HEADING: [&str; 8] = [
 /// What is known about one message.
 pub struct Timeline {
     message: Ulid,
-    /// By item and address.
+    /// The recipients, keyed by queue item number and address.
     recipients: BTreeMap<(u32, String), Recipient>,
     /// The gaps that may hide events of this message.
     pub gaps: Vec<Event>,
@@ -35,7 +36,7 @@ pub struct RecipientTrace<'a> {
     /// A kind of event, or `waiting`, `sending`, `held` or `unknown`.
     pub status: &'static str,
     pub verdict: String,
-    /// The events begin with the acceptance.
+    /// Whether the events start with the `Accepted` event.
     pub has_start: bool,
     pub events: &'a [Event],
 }
@@ -43,7 +44,7 @@ pub struct RecipientTrace<'a> {
 #[derive(Default)]
 struct Recipient {
     events: Vec<Event>,
-    /// Its item, while the queue still has to deliver to it.
+    /// The recipient's queue item, while delivery is still pending.
     queued: Option<ItemSummary>,
 }
 
@@ -69,7 +70,7 @@ impl Timeline {
         }
     }
 
-    /// Adds what the queue says about the recipients that match the filter.
+    /// Adds the queue's current state for the recipients that match the filter.
     pub fn with_queue(mut self, shown: &ShowResponse, filter: &Filter) -> Timeline {
         for recipient in &shown.recipients {
             let Some(item) = shown.items.iter().find(|item| item.item == recipient.item) else {
@@ -103,14 +104,15 @@ impl Timeline {
         self.recipients.is_empty()
     }
 
-    /// Whether every recipient is known from its acceptance to its end or its place in the queue.
+    /// Returns whether every recipient has an `Accepted` event and either a final event or a queue
+    /// item.
     pub fn is_complete(&self) -> bool {
         let is_known =
             |it: &Recipient| it.has_start() && (it.outcome().is_some() || it.queued.is_some());
         !self.is_empty() && self.recipients.values().all(is_known)
     }
 
-    /// The one word that the queue has for a finished message.
+    /// Returns the one-word outcome that the queue uses for a finished message.
     pub fn ending(&self) -> &'static str {
         let ends = self
             .recipients
@@ -197,7 +199,7 @@ impl Timeline {
         text
     }
 
-    /// For programs.
+    /// Returns the timeline as JSON.
     pub fn to_json(&self) -> Value {
         let list = |events: &[Event]| events.iter().map(Event::to_json).collect::<Value>();
         let recipients = self.recipients.iter().map(|((item, address), recipient)| {
@@ -219,7 +221,8 @@ impl Recipient {
             .is_some_and(|event| event.kind == Kind::Accepted)
     }
 
-    /// The event that decides. A report by mail outranks the next hop's 250, even if it was recorded first.
+    /// Returns the event that determines the status. A late bounce or complaint outranks the next
+    /// hop's 250, even if it was recorded first.
     fn outcome(&self) -> Option<&Event> {
         let feedback = self
             .events
@@ -228,7 +231,7 @@ impl Recipient {
         feedback.or_else(|| self.events.iter().rfind(|event| event.kind.is_final()))
     }
 
-    /// The address to which the last attempt went instead.
+    /// Returns the address that the last attempt was redirected to, if any.
     fn redirected_to(&self) -> Option<&str> {
         let mut attempts = self.events.iter().filter_map(Event::attempt);
         attempts.next_back()?.redirected_to()
@@ -277,7 +280,7 @@ fn waiting(queued: &ItemSummary, without_steps: bool) -> (&'static str, String) 
             format!("The next attempt is due at {due}, and it expires at {expires}."),
         ),
     };
-    // A pause of its hosts is no event.
+    // Host pauses produce no event, so take the reason from the queue.
     if without_steps || !queued.paused.is_empty() {
         sentence += &format!(" Reason: {}.", item::reason(queued));
     }

@@ -26,7 +26,7 @@ const HISTORY_LAG: Duration = Duration::from_millis(200);
 /// The result of a search.
 #[derive(Default)]
 struct SearchResult {
-    /// Each message after its time of acceptance; 0 if that is unknown.
+    /// Pairs of acceptance time (0 if unknown) and message id.
     messages: Vec<(u64, Ulid)>,
     gaps: Vec<Event>,
     /// Further messages may match.
@@ -64,7 +64,7 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
         }
     };
     let fetches = stream::iter(messages).map(|(since_ms, message)| {
-        // The time span chooses messages; it does not cut their timelines.
+        // The time span selects messages but does not truncate their timelines.
         fetch(
             &client,
             message,

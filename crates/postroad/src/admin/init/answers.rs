@@ -1,4 +1,4 @@
-//! What `init` needs to know, from flags or from questions on a terminal.
+//! Collects the inputs of `init` from flags or interactive prompts.
 
 use std::io::{self, IsTerminal};
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use crate::secret_files::one_line;
 use crate::settings::{Init, Provider};
 
 const SUBMISSION_PORT: u16 = 587;
-/// So that the list of providers fits into 80 columns.
+/// Providers per line, chosen so that the list fits in 80 columns.
 const CHOICES_PER_LINE: usize = 5;
 
 pub struct Answers {
@@ -174,8 +174,8 @@ struct Prompt {
 }
 
 impl Prompt {
-    /// The flag's value if it was given. Otherwise it asks until the answer is valid or, without a
-    /// terminal, takes the default.
+    /// Returns the flag's value if given. Otherwise prompts until the input is valid or, without a
+    /// terminal, uses the default.
     fn ask<T>(
         &self,
         (flag, question): (&str, &str),

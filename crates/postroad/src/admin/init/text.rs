@@ -7,7 +7,7 @@ use crate::settings::SELECTOR_DEFAULT;
 
 pub const DKIM_SECRET: &str = "dkim";
 pub const PROVIDER_SECRET: &str = "provider";
-/// The port for submission that begins with TLS (RFC 8314).
+/// The implicit TLS submission port (RFC 8314).
 const IMPLICIT_TLS_PORT: u16 = 465;
 
 /// The name and the text of each file.

@@ -1,5 +1,6 @@
-//! `kubectl postroad bundle`: logs, status and resources of a relay in one archive. It is needed when things are broken, so what
-//! cannot be collected is listed and the rest is packed. Secrets and ConfigMaps are never read.
+//! `kubectl postroad bundle`: packs a relay's logs, status and resources into one archive. It is
+//! used when things are broken, so anything that cannot be collected is listed and skipped. Secrets
+//! and ConfigMaps are never read.
 
 use std::fs::File;
 use std::io;
@@ -16,7 +17,7 @@ use crate::admin::now_ms;
 use crate::failure::Failure;
 use crate::settings::Bundle;
 
-/// Kinds of which all objects in the relay's namespace are packed.
+/// Kinds for which all objects in the relay's namespace are collected.
 const NAMESPACE_KINDS: [&str; 9] = [
     "relayclusters.postroad.dev",
     "edgepools.postroad.dev",
@@ -28,7 +29,7 @@ const NAMESPACE_KINDS: [&str; 9] = [
     "dkimkeys.postroad.dev",
     "events",
 ];
-/// Kinds of which the objects with the relay's label are packed, as its pods are.
+/// Kinds for which only objects with the relay's label are collected, as for pods.
 const LABELLED_KINDS: [&str; 5] = [
     "deployments",
     "services",
@@ -83,7 +84,7 @@ struct Collector<'a> {
 }
 
 impl Collector<'_> {
-    /// Returns what is missing, and why.
+    /// Writes the archive. Returns the entries that could not be collected, with the reasons.
     async fn collect(mut self, relay: &str) -> io::Result<Vec<String>> {
         let cluster = self.cluster;
         let namespace = cluster.namespace.as_str();
@@ -126,7 +127,7 @@ impl Collector<'_> {
         Ok(objects)
     }
 
-    /// Pods and their logs, also from before a restart.
+    /// Collects pods and their logs, including those from before a restart.
     async fn pods(&mut self, folder: &str, namespace: &str, selector: &str) -> io::Result<()> {
         let tail = format!("--tail={}", self.tail);
         let pods = self.objects(folder, namespace, &["pods", selector]).await?;
@@ -147,7 +148,7 @@ impl Collector<'_> {
         Ok(())
     }
 
-    /// The only way into the archive, so that everything is redacted.
+    /// Redacts and appends a file. All content must go through this method.
     fn add(&mut self, file: &str, content: Result<String, Failure>) -> io::Result<()> {
         let text = match content {
             Ok(text) => mail::escape::lines(&redact::file(&text)).into_owned(),
@@ -167,7 +168,8 @@ impl Collector<'_> {
     }
 }
 
-/// The output of one of the plugin's own commands. `status` fails for an unhealthy queue and still prints what is wanted here.
+/// Runs one of the plugin's own commands and returns its output. Ignores the exit code, because
+/// `status` fails for an unhealthy queue but still prints its output.
 async fn run_plugin_command(
     cluster: &Cluster,
     relay: &str,

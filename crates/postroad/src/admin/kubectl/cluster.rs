@@ -1,4 +1,4 @@
-//! The Kubernetes cluster, as the kubectl in PATH shows it.
+//! Access to the Kubernetes cluster through the kubectl in `PATH`.
 
 use std::process::Stdio;
 
@@ -9,12 +9,13 @@ use crate::admin::table::plain;
 use crate::failure::Failure;
 use crate::settings::Kube;
 
-/// The operator is never searched for in all namespaces: anybody can give a pod its labels, and would be sent the user's token.
+/// The operator's default namespace. All namespaces are never searched, because anyone could label
+/// a pod like the operator and receive the user's token.
 const OPERATOR_NAMESPACE: &str = "postroad-system";
 pub const OPERATOR_PODS: &str = "--selector=app.kubernetes.io/name=postroad-operator";
-/// kubectl would wait for ever. A minute is enough for a long log over a slow link.
+/// kubectl has no timeout by default. A minute is enough for a long log over a slow link.
 const REQUEST_TIMEOUT: &str = "--request-timeout=60s";
-/// What to do when the API server refuses the way to the gateway.
+/// Advice for when the API server denies access to the gateway.
 pub const GATEWAY_ROLE_ADVICE: &str = "ask for the Role RELEASE-operator-gateway in the operator's namespace, or correct --operator-namespace";
 
 pub struct Cluster {
@@ -82,7 +83,7 @@ impl Cluster {
             .list(&self.namespace, &["relayclusters.postroad.dev"])
             .await
         {
-            // The right to list is not required.
+            // Permission to list is not required.
             Err(Failure::Failed(_)) => Vec::new(),
             listed => listed?,
         };
@@ -115,7 +116,7 @@ impl Cluster {
     }
 }
 
-/// The gateway of a pod that is ready and works in the relay's namespace.
+/// Returns the pod's gateway if the pod is ready and watches the relay's namespace.
 fn gateway(pod: &Value, namespace: &str) -> Option<Operator> {
     let ready = find(&pod["status"]["conditions"], "type", "Ready")?["status"] == "True";
     let container = find(&pod["spec"]["containers"], "name", "operator")?;
@@ -167,7 +168,8 @@ pub fn cannot_start(error: std::io::Error) -> Failure {
     Failure::Unreachable(format!("cannot start kubectl: {error}; it must be in PATH"))
 }
 
-/// Tells a refusal from an API server that cannot be reached. kubectl exits with 1 for both.
+/// Classifies kubectl's stderr as a rejection or an unreachable API server. kubectl exits with 1
+/// for both.
 pub fn failure(stderr: &[u8]) -> Failure {
     let stderr = String::from_utf8_lossy(stderr);
     let last = stderr
@@ -183,7 +185,7 @@ pub fn failure(stderr: &[u8]) -> Failure {
     }
 }
 
-/// Adds advice to a refusal by RBAC.
+/// Appends advice to an RBAC error.
 pub fn advise(failure: Failure, advice: &str) -> Failure {
     match failure {
         Failure::Failed(text) if text.contains("forbidden") => {

@@ -35,7 +35,7 @@ use tunnel::Tunnel;
 /// The name under which kubectl finds the plugin.
 pub const PROGRAM: &str = "kubectl-postroad";
 
-/// A process runs one command, and these two are set before it starts.
+/// Set once, before the process's single command starts.
 static FLAGS: OnceLock<Kube> = OnceLock::new();
 static CLIENT: OnceLock<QueueClient> = OnceLock::new();
 
@@ -54,11 +54,11 @@ pub(super) fn flags() -> Vec<String> {
     FLAGS.get().map(cluster::flags).unwrap_or_default()
 }
 
-/// What the plugin's part of the command line says.
+/// The plugin-specific part of the command line.
 pub struct Plugin {
     kube: Kube,
     uses_gateway: bool,
-    /// The command outlives a token or a port-forward.
+    /// Whether the command runs long enough to need its token and port-forward renewed.
     renews: bool,
 }
 
@@ -137,7 +137,8 @@ impl Plugin {
         gateway.set_port(tunnel.port);
         let client = CLIENT.get_or_init(|| QueueClient::via_gateway(gateway.clone()));
         let work = async {
-            // A command would wait for the topology, and report a refusal as a timeout.
+            // Check for a rejection first. The command would otherwise wait for the topology and
+            // report a timeout.
             match client.admin().access_error(Gateway::ANY_NODE).await {
                 Some(CallError::Declined { text } | CallError::Forbidden { text }) => {
                     Err(Failure::Failed(plain(&text)))

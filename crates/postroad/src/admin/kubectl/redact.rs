@@ -1,11 +1,12 @@
-//! Removes mail addresses, keys and credentials from what goes into a bundle. In doubt it removes too much.
+//! Removes mail addresses, keys and credentials from a support bundle. Errs on the side of removing
+//! too much.
 
 use serde_json::Value;
 
 const HIDDEN: &str = "(hidden)";
 const ADDRESS: &str = "(address)";
-/// Fields whose text is hidden whatever it looks like: addresses may lack a domain, people type passwords as user names, and a
-/// webhook's URL may hold a token.
+/// Fields whose text is hidden whatever it looks like: addresses may lack a domain, people type
+/// passwords as user names, and a webhook's URL may hold a token.
 const PRIVATE_FIELDS: [&str; 6] = [
     "verifiers",
     "username",
@@ -115,7 +116,7 @@ fn without_addresses(text: &str) -> String {
     out
 }
 
-/// Where the local part begins that this text ends with.
+/// Returns the start of the local part at the end of `text`.
 fn local_part_start(text: &str) -> usize {
     let Some(quoted) = text.strip_suffix('"') else {
         let in_atom = |c: char| !c.is_ascii_whitespace() && !DELIMITERS.contains(c);

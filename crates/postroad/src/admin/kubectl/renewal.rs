@@ -1,5 +1,5 @@
-//! Keeps the gateway reachable for a command that runs for hours: reopens the port-forward when it
-//! ends, and replaces the token when the gateway refuses it.
+//! Keeps the gateway reachable for a long-running command. Reopens the port-forward when it ends,
+//! and replaces the token when the gateway rejects it.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -13,24 +13,24 @@ use super::token;
 use super::tunnel::Tunnel;
 use crate::failure::Failure;
 
-/// Between attempts to reopen the port-forward. Each makes a few requests to the API server.
+/// Delay between attempts to reopen the port-forward. Each makes a few API server requests.
 const REOPEN_PAUSE: Duration = Duration::from_secs(3);
-/// Between checks of the token; also about how long an expired one stays in use.
+/// Interval between token checks, and so roughly how long an expired token stays in use.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// After a renewal. A user whose rights were revoked is not asked to log in more often.
+/// Delay after a renewal. Limits how often a user with revoked permissions is asked to log in.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(60);
 
 pub struct Renewal<'a> {
     pub cluster: &'a Cluster,
     pub gateway: &'a Gateway,
     pub client: &'a QueueClient,
-    /// The first token was the user's own. A renewal never switches to a ServiceAccount, which may
-    /// have more rights.
+    /// Whether the first token was the user's own. A renewal never switches to a ServiceAccount,
+    /// which may have more permissions.
     pub is_own_token: bool,
 }
 
 impl Renewal<'_> {
-    /// Does the work and closes the tunnel.
+    /// Runs `work` while renewing the tunnel and token, then closes the tunnel.
     pub async fn run_with_renewal(
         &self,
         tunnel: Tunnel,
@@ -38,7 +38,7 @@ impl Renewal<'_> {
     ) -> Result<(), Failure> {
         let mut tunnel = Some(tunnel);
         let outcome = tokio::select! {
-            // Ctrl-C ends kubectl too, which is then not worth a warning.
+            // Poll `work` first: Ctrl-C also ends kubectl, which should not cause a warning.
             biased;
             outcome = work => outcome,
             never = self.keep_tunnel(&mut tunnel) => match never {},
@@ -73,7 +73,7 @@ impl Renewal<'_> {
         }
     }
 
-    /// The previous pod may be gone.
+    /// Looks up the operator again, because the previous pod may be gone, and opens a tunnel.
     async fn open_tunnel(&self) -> Result<Tunnel, Failure> {
         Tunnel::open(self.cluster, &self.cluster.operator().await?).await
     }

@@ -1,4 +1,4 @@
-//! The token that the gateway gets: the user's own, or one of a ServiceAccount for users who have none.
+//! Obtains the token for the gateway: the user's own, or a ServiceAccount's for users without one.
 
 use std::env;
 use std::io::IsTerminal;
@@ -12,7 +12,8 @@ use tokio::process::Command;
 use super::cluster::{Cluster, Operator, advise, array, find};
 use crate::failure::Failure;
 
-/// The user's own token. `None`: they log in with a client certificate, or asked for a ServiceAccount.
+/// Returns the user's own token, or `None` if the user has a client certificate or requested a
+/// ServiceAccount.
 pub async fn user_token(cluster: &Cluster) -> Result<Option<String>, Failure> {
     let user = &cluster.config["users"][0]["user"];
     if cluster.kube.service_account.is_some() {
@@ -43,7 +44,7 @@ pub async fn user_token(cluster: &Cluster) -> Result<Option<String>, Failure> {
     }
 }
 
-/// A ServiceAccount's token that the gateway accepts and the API server does not.
+/// Creates a ServiceAccount token that is valid for the gateway but not for the API server.
 pub async fn create(cluster: &Cluster, operator: &Operator) -> Result<String, Failure> {
     let (namespace, account) = match &cluster.kube.service_account {
         Some(account) => (
@@ -68,7 +69,8 @@ pub async fn create(cluster: &Cluster, operator: &Operator) -> Result<String, Fa
         .to_owned())
 }
 
-/// Paths in a kubeconfig are relative to its file, and `kubectl config view` prints them as they were written.
+/// Paths in a kubeconfig are relative to its file, and `kubectl config view` prints them as they
+/// were written.
 fn resolve(cluster: &Cluster, path: &str) -> PathBuf {
     let listed = env::var_os("KUBECONFIG").filter(|list| !list.is_empty());
     let files: Vec<PathBuf> = match (&cluster.kube.kubeconfig, listed) {
@@ -108,7 +110,7 @@ async fn exec(cluster: &Cluster, plugin: &Value) -> Result<Option<String>, Failu
         request["spec"]["cluster"] = cluster_info(cluster)?;
     }
     command.env("KUBERNETES_EXEC_INFO", request.to_string());
-    // Its standard error stays the user's: it may show where to log in.
+    // Inherit stderr, because the plugin may print login instructions.
     let child = command.stdout(Stdio::piped()).spawn();
     let child = child.map_err(|error| failed(error.to_string()))?;
     let output = child.wait_with_output().await;

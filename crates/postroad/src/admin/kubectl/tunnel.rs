@@ -13,7 +13,7 @@ use crate::failure::Failure;
 
 /// How long kubectl may take to listen. It needs a few requests to the API server.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-/// What a shell reports for a process that SIGTERM ended.
+/// The exit status that a shell reports for a process killed by SIGTERM.
 const TERMINATED: i32 = 128 + 15;
 
 pub struct Tunnel {
@@ -66,7 +66,8 @@ impl Tunnel {
         }
     }
 
-    /// Does the work and closes the tunnel. The work ends with kubectl, because another process could then take the port.
+    /// Runs `work` and closes the tunnel. Aborts `work` if kubectl exits, because another process
+    /// could then take the port.
     pub async fn run_while_open(
         mut self,
         work: impl Future<Output = Result<(), Failure>>,
@@ -95,7 +96,8 @@ fn tunnel_lost_error(cause: Failure) -> Failure {
     ))
 }
 
-/// Returns why kubectl ended. Dropping the child kills it; Ctrl-C reaches it through the process group.
+/// Returns why kubectl ended. Dropping the child kills it; Ctrl-C reaches it through the process
+/// group.
 async fn supervise(child: Child, mut terminate: Signal) -> Failure {
     let output = tokio::select! {
         output = child.wait_with_output() => Some(output),

@@ -1,4 +1,5 @@
-//! `postroad queue hold|release|retry|drop`: the same question before, and the same words afterwards.
+//! `postroad queue hold|release|retry|drop`, which share their confirmation prompt and result
+//! output.
 
 use std::io::{BufRead, IsTerminal, Write};
 
@@ -12,22 +13,22 @@ use crate::admin::{actor, connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{self, Output};
 
-/// An action on more items than this is refused: it is done in parts, or with a narrower filter.
+/// Maximum items per action. Larger selections must be split or narrowed.
 const ACT_ITEMS_MAX: usize = 1_000_000;
 
 /// Items between two updates of the progress line: a few calls to the queue.
 const STEP_ITEMS: usize = 5_000;
 
-/// Destinations that the question names.
+/// Maximum destinations named in the confirmation prompt.
 const NAMED_MAX: usize = 3;
 
-/// What an action is called, and what becomes of items by it.
+/// The phrases that describe an action and its results.
 pub struct Wording {
     pub verb: &'static str,
     pub done: &'static str,
-    /// Of items that are being delivered at this moment.
+    /// The result for items that are currently being delivered.
     pub marked: &'static str,
-    /// Of items that it does nothing to.
+    /// The description of items that the action did not affect.
     pub missing: &'static str,
 }
 
@@ -61,10 +62,10 @@ pub fn words(action: AdminAction) -> Wording {
     }
 }
 
-/// Finds the items, asks, acts, and says what was done.
+/// Finds the items, asks for confirmation, applies the action and prints the result.
 ///
 /// # Errors
-/// Code 2 without a selection, or where it would ask and nobody can answer.
+/// Exit code 2 without a selection, or if confirmation is needed and there is no terminal.
 pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), Failure> {
     let words = words(action);
     check_selection(words.verb, settings.filter.narrows(), settings.all)?;
@@ -76,7 +77,7 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
             "more than {ACT_ITEMS_MAX} items match; use a narrower filter"
         )));
     }
-    // What is dropped does not come back, so one item is asked about too.
+    // A drop is irreversible, so confirm even a single item.
     let least = if action == AdminAction::Drop { 1 } else { 2 };
     if items.len() >= least && !settings.yes {
         confirm(words.verb, &items)?;
@@ -107,7 +108,7 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
     Ok(())
 }
 
-/// Either a selection or `--all`: one that says both may mean either.
+/// Requires either a selection or `--all`. Giving both is ambiguous.
 fn check_selection(verb: &str, narrows: bool, all: bool) -> Result<(), Failure> {
     match (narrows, all) {
         (true, false) | (false, true) => Ok(()),
@@ -120,7 +121,7 @@ fn check_selection(verb: &str, narrows: bool, all: bool) -> Result<(), Failure> 
     }
 }
 
-/// What was done, a line for each outcome.
+/// Formats the result, one line per outcome.
 fn format_result(words: &Wording, answer: &ActResponse) -> String {
     let verb = words.verb;
     if (answer.done, answer.marked, answer.missing) == (0, 0, 0) {
@@ -142,7 +143,7 @@ fn format_result(words: &Wording, answer: &ActResponse) -> String {
     text
 }
 
-/// Shows what would be touched and asks a person. Without a terminal nobody can answer, and nothing is done.
+/// Shows the affected items and asks for confirmation. Fails without a terminal.
 fn confirm(verb: &str, items: &[ItemSummary]) -> Result<(), Failure> {
     let what = question(verb, items);
     if !std::io::stdin().is_terminal() {

@@ -59,7 +59,7 @@ struct Escaper {
 }
 
 impl Escaper {
-    /// Keeps the last character back, because the next chunk may continue it.
+    /// Escapes a chunk. Buffers the last character, because the next chunk may continue it.
     fn push(&mut self, chunk: &[u8]) -> String {
         self.pending.extend_from_slice(chunk);
         let can_start = |byte: &u8| !matches!(*byte, b'\n' | 0x80..=0xbf);

@@ -1,7 +1,7 @@
-//! What became of items that a delivery node had when an action reached them.
+//! Tracks the effect of an admin action on items that were leased to a delivery node at the time.
 //!
-//! The queue only marks such an item. A hold or drop takes effect when the node releases it, which
-//! it does at once unless the item's transaction has begun.
+//! The queue only marks such an item. A hold or drop takes effect when the node releases the item,
+//! which it does immediately unless the SMTP transaction has begun.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -10,10 +10,10 @@ use futures::{StreamExt, stream};
 use proto::client::AdminClient;
 use proto::v1::{AdminAction, ItemRef, ItemSummary, ShowResponse};
 
-/// How long nodes get to release items. They look for them four times a second.
+/// How long to wait for nodes to release marked items. Nodes check four times a second.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Items that are looked up at once.
+/// Maximum concurrent item lookups.
 const CONCURRENCY: usize = 16;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -22,12 +22,12 @@ enum ActionProgress {
     Done,
     /// A delivery node still has the item.
     Pending,
-    /// Its attempt ended first, or the queue cannot tell.
+    /// The delivery attempt finished first, or the outcome is unknown.
     Missed,
 }
 
-/// Counts the `marked` items on which the action has taken effect. `listed` has them as they were
-/// before it.
+/// Counts the `marked` items on which the action has taken effect. `listed` is the items' state
+/// before the action.
 pub async fn count_done(
     admin: &AdminClient,
     action: AdminAction,
@@ -37,7 +37,7 @@ pub async fn count_done(
     let waiting = listed.iter().filter(|item| item.state == "Waiting");
     let waiting: HashSet<&ItemRef> = waiting.filter_map(|item| item.item.as_ref()).collect();
     if !matches!(action, AdminAction::Hold | AdminAction::Drop) {
-        // What waits for a limit is due already.
+        // Items that wait for a rate limit are already due.
         return marked.iter().filter(|item| waiting.contains(item)).count() as u32;
     }
     let deadline = Instant::now() + RELEASE_TIMEOUT;

@@ -15,13 +15,13 @@ use crate::admin::{connect, now_ms, print_json};
 use crate::failure::Failure;
 use crate::settings::{self, Output};
 
-/// A slow history delays the queue's own answer by at most this.
+/// Maximum time that a slow history may delay the output.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Shows a message.
 ///
 /// # Errors
-/// Code 1 when neither the queue nor the history knows it.
+/// Exit code 1 if the message is in neither the queue nor the history.
 pub async fn run(settings: settings::Show) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
     let message = settings.message.message;
@@ -140,12 +140,12 @@ fn recipient_line(recipient: &ShownRecipient) -> String {
         None => format!("{address}: not tried yet"),
         Some(result) => {
             let verdict = result.verdict().as_str_name().to_lowercase();
-            // Code 0: the next hop said nothing, and the text is ours.
+            // Code 0 means that the next hop did not reply and the text is our own.
             let code = match result.code {
                 0 => String::new(),
                 code => format!("{code} "),
             };
-            // A next hop's own enhanced code stands in its text.
+            // A next hop's own enhanced code is already part of its text.
             let enhanced = match result.text.starts_with(&result.enhanced) {
                 true => String::new(),
                 false => format!("{} ", result.enhanced),

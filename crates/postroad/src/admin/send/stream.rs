@@ -1,4 +1,4 @@
-//! A connection to a mail server, in clear or under TLS.
+//! A plaintext or TLS connection to a mail server.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
@@ -12,20 +12,21 @@ use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use crate::failure::Failure;
 
-/// How long each answer of a handshake may take.
+/// Read timeout during the TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// With whom there is TLS, and which certificates count.
+/// The server name and trust settings for TLS.
 pub struct Tls {
     name: ServerName<'static>,
     config: Arc<ClientConfig>,
 }
 
 impl Tls {
-    /// For `HOST:PORT`. Nobody is between this machine and itself, so there any certificate will do, such as the self-signed one of `up`.
+    /// Creates the settings for `HOST:PORT`. A loopback connection cannot be intercepted, so
+    /// without `ca` any certificate is accepted there, such as the self-signed one of `up`.
     ///
     /// # Errors
-    /// The CAs of `ca` cannot be used.
+    /// The CA file `ca` is unusable.
     pub fn new(server: &str, socket: &TcpStream, ca: Option<&Path>) -> Result<Tls, Failure> {
         let clients = TlsClients::new(ca).map_err(Failure::failed)?;
         let peer = socket.peer_addr().map_err(Failure::failed)?;
@@ -41,14 +42,14 @@ impl Tls {
     }
 }
 
-/// The connection.
+/// A plaintext or TLS stream.
 pub enum Stream {
     Clear(TcpStream),
     Secured(Box<StreamOwned<ClientConnection, TcpStream>>),
 }
 
 impl Stream {
-    /// For its timeouts.
+    /// Returns the underlying socket, for setting timeouts.
     pub fn socket(&self) -> &TcpStream {
         match self {
             Stream::Clear(socket) => socket,
@@ -56,10 +57,10 @@ impl Stream {
         }
     }
 
-    /// The same under TLS.
+    /// Upgrades the stream to TLS.
     ///
     /// # Errors
-    /// Why there is none, and what to do.
+    /// The handshake fails. The error includes advice.
     pub fn into_tls(self, tls: &Tls) -> Result<Stream, String> {
         let mut socket = match self {
             Stream::Clear(socket) => socket,

@@ -1,4 +1,4 @@
-//! `postroad sink list`: each sink's cursors, summed over the shards.
+//! `postroad sink list`: each webhook's progress, summed over the shards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +11,13 @@ use crate::admin::{now_ms, print_json};
 use crate::failure::Failure;
 use crate::settings::Output;
 
-/// A lease that is this old has no owner. It is twice the time of a takeover, because two clocks are compared.
+/// Age at which a lease counts as unowned. Twice the takeover time, because two different clocks
+/// are compared.
 const UNOWNED_AFTER_MS: u64 = 60_000;
-/// A sink with this lag is behind: twice the longest time that a batch may wait to fill.
+/// Lag at which a webhook counts as behind: twice the longest time that a batch may wait to fill.
 const BEHIND_AFTER_MS: u64 = 120_000;
 
-/// One sink, summed over the shards.
+/// One webhook's status, summed over the shards.
 #[derive(Default)]
 pub struct Summary {
     pub sent: u64,
@@ -59,7 +60,7 @@ impl Summary {
     }
 }
 
-/// The sinks that a delivery node has started, by `NAMESPACE/NAME`.
+/// Returns the webhooks that a delivery node has started, by `NAMESPACE/NAME`.
 pub async fn summaries(shards: &[Shard]) -> Result<BTreeMap<String, Summary>, Failure> {
     let reads = shards.iter().map(|shard| async move {
         tokio::try_join!(

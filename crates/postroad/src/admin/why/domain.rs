@@ -1,5 +1,5 @@
-//! What holds back the mail for one domain: its items in the queue, and what the delivery nodes say
-//! about each route that they take.
+//! Explains what delays mail for one domain, from its queue items and the delivery nodes' state for
+//! each of their routes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,16 +16,16 @@ use crate::admin::item::{due_ms, tries};
 use crate::failure::Failure;
 use crate::settings::pacing::Why;
 
-/// Items that are read: ten pages.
+/// Maximum queue items read: ten pages.
 pub const ITEMS_MAX: usize = 10_000;
-/// Pairs of tenant and sender domain whose route is asked for: two rounds of questions.
+/// Maximum (tenant, sender domain) pairs whose route is queried: two rounds of concurrent requests.
 const SENDERS_MAX: usize = 2 * CONCURRENCY;
-/// Recent deferrals that are searched for one of the items.
+/// Maximum recent deferrals searched for one of the items.
 const EVENTS_MAX: usize = 100;
-/// A slow history delays the answer by at most this.
+/// Maximum time that a slow history may delay the output.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The question about the route of an item.
+/// Builds the request about an item's route.
 pub fn request(item: &ItemSummary, class: &str) -> WhyRequest {
     WhyRequest {
         destination: item.destination.clone(),
@@ -58,7 +58,8 @@ pub async fn list(
     Ok((items, more))
 }
 
-/// One finding for each route of the domain's mail, the fullest first. There is at least one.
+/// Returns one finding per route of the domain's mail, the route with the most items first. Never
+/// empty.
 pub async fn explain(
     client: &QueueClient,
     destination: &str,
@@ -66,7 +67,7 @@ pub async fn explain(
     queued: &[DestinationSummary],
     limit: usize,
 ) -> Result<Vec<Finding>, Failure> {
-    // A list reads the whole queue if it finds nothing.
+    // Avoid listing if possible: a listing without matches scans the whole queue.
     let (items, more) = if queued.iter().any(|one| one.destination == destination) {
         list(client, destination, settings, limit).await?
     } else {
@@ -116,8 +117,8 @@ pub async fn explain(
     Ok(findings)
 }
 
-/// Joins the senders whose answers describe the same route. A sender without an answer joins the
-/// first route of its tenant, or else the fullest.
+/// Groups the senders whose responses describe the same route. A sender that was not queried joins
+/// its tenant's first route, or else the route with the most items.
 fn by_route(
     answers: Vec<Finding>,
     senders: Vec<Vec<&ItemSummary>>,

@@ -1,4 +1,5 @@
-//! The answers of all delivery nodes as one, and when the provider's queue will be empty.
+//! Merges the responses of all delivery nodes, and forecasts when the provider's queue will be
+//! empty.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -12,11 +13,12 @@ use proto::v1::{
 const ACCEPTED_SECONDS: u64 = 10;
 const HOUR_SECONDS: u64 = 3_600;
 
-/// How it stands with the provider of one destination.
+/// The delivery status of one destination's provider.
 #[derive(Clone, Debug, Default)]
 pub struct Finding {
     pub request: WhyRequest,
-    /// Usually one. Pools with different smart hosts name different ones.
+    /// The provider names. Usually one, but pools with different smart hosts report different
+    /// names.
     pub providers: Vec<String>,
     pub hosts: Vec<String>,
     pub limits: Vec<SharedLimit>,
@@ -28,13 +30,13 @@ pub struct Finding {
     pub answering_nodes: usize,
     pub silent_nodes: u32,
     pub connections: u64,
-    /// What the provider took in the last seconds, as messages an hour.
+    /// The provider's recent acceptance rate, in messages per hour.
     pub measured_per_hour: u64,
     /// The destination's items that wait or are leased.
     pub waiting: u64,
-    /// Its items that wait for a person; they are not in `waiting`.
+    /// The destination's held items, which are not included in `waiting`.
     pub held: u64,
-    /// `waiting` and `held` count all tenants and classes, although the question named one.
+    /// Whether `waiting` and `held` cover all tenants and classes although the request named one.
     pub has_all_tenants: bool,
     /// The destination has more items than were read and counted.
     pub is_sampled: bool,
@@ -42,10 +44,10 @@ pub struct Finding {
     pub provider_waiting: u64,
     /// The provider has more destinations than were counted.
     pub is_lower_bound: bool,
-    /// Whose mail this is about, where the destination's mail takes several routes.
+    /// The senders that this finding covers, if the destination's mail takes several routes.
     pub senders: Vec<String>,
     pub failures: Option<Failures>,
-    /// Why the queue hands out none of some items, as the delivery nodes last told it.
+    /// Why the queue is not leasing some items, as last reported by the delivery nodes.
     pub paused: Option<String>,
 }
 
@@ -54,7 +56,7 @@ pub struct Finding {
 pub struct Failures {
     pub items: u64,
     pub last_error: String,
-    /// When the first of them is due; `None` if all are in an attempt now.
+    /// When the first item is due. `None` if all are currently being attempted.
     pub next_try_ms: Option<u64>,
 }
 
@@ -64,7 +66,7 @@ pub enum Forecast {
     Empty,
     /// No delivery node answered.
     NoNode,
-    /// Delivery is stopped, and no end of that is known.
+    /// Delivery is stopped indefinitely.
     NoEnd,
     /// The last attempt failed for all of the mail.
     Failing,
@@ -89,7 +91,7 @@ pub enum RateSource {
 }
 
 impl Finding {
-    /// `queued` has the numbers of all destinations of the queue.
+    /// Merges the nodes' responses. `queued` has the item counts of all destinations in the queue.
     pub fn new(asked: &WhyRequest, answer: &WhyResponse, queued: &[DestinationSummary]) -> Finding {
         let mut found = Finding {
             request: asked.clone(),
@@ -135,7 +137,7 @@ impl Finding {
         found
     }
 
-    /// Counts only these of the destination's items. `more`: not all were read.
+    /// Restricts the counts to `items`. `more` means that not all items were read.
     pub fn narrow_to(&mut self, items: &[&ItemSummary], more: bool) {
         let others = self.provider_waiting - self.waiting;
         self.held = items.iter().filter(|item| item.state == "Held").count() as u64;
@@ -151,8 +153,8 @@ impl Finding {
         self.hosts == other.hosts && self.limits == other.limits && stop(self) == stop(other)
     }
 
-    /// One finding for all routes of a destination: the first that is held back, with the counts of
-    /// all.
+    /// Combines a destination's routes into one finding: the first delayed route, with the total
+    /// counts.
     pub fn total(routes: &[Finding]) -> Finding {
         let mut all = routes.iter();
         let first = all.find(|one| one.binding.is_some() || one.failures.is_some());
@@ -165,12 +167,12 @@ impl Finding {
         }
     }
 
-    /// Messages a second that the provider takes now.
+    /// Returns the provider's current acceptance rate in messages per second.
     pub fn measured_per_second(&self) -> f64 {
         self.measured_per_hour as f64 / HOUR_SECONDS as f64
     }
 
-    /// What is left of a pause, and then the backlog at the best known rate.
+    /// Estimates the time to drain: the remaining pause plus the backlog at the best known rate.
     pub fn forecast(&self) -> Forecast {
         if self.answering_nodes == 0 {
             return Forecast::NoNode;
@@ -197,7 +199,8 @@ impl Finding {
         }
     }
 
-    /// The binding constraint if it lets no mail through. One that stops some nodes while others deliver does not count.
+    /// Returns the binding constraint if it blocks all mail. A constraint that stops only some
+    /// nodes while others deliver does not count.
     fn blocking_constraint(&self) -> Option<&Constraint> {
         use ConstraintKind::{HostsDown, NoAllocator, Paused, ProviderPause};
         let binding = self.binding.as_ref()?;
@@ -209,7 +212,7 @@ impl Finding {
         (stops && !others_deliver).then_some(binding)
     }
 
-    /// Messages an hour, above 0.
+    /// Returns the best known nonzero rate in messages per hour, and its source.
     fn rate(&self) -> Option<(u64, RateSource)> {
         let allowed = self.binding.as_ref().map_or(0, |binding| binding.per_hour);
         let declared = self.limits.iter().flat_map(|limit| {
@@ -229,14 +232,16 @@ impl Finding {
     }
 }
 
-/// The lowest binds: by kind, those of a newer program last; within a kind, the one that lasts longest.
+/// Returns a constraint's sort key; the lowest is binding. Orders by kind, with unknown kinds last,
+/// then by longest duration.
 fn rank(constraint: &Constraint) -> (bool, i32, Reverse<(bool, u64)>) {
     let unknown = constraint.kind() == ConstraintKind::Unspecified;
     let lasts = (constraint.left_ms == 0, constraint.left_ms);
     (unknown, constraint.kind, Reverse(lasts))
 }
 
-/// Keeps the order, which for hosts is that of their preference.
+/// Appends the values that are not yet in `all`. Preserves order, which for hosts is their
+/// preference.
 fn extend_unique<T: Clone + PartialEq>(all: &mut Vec<T>, more: &[T]) {
     for one in more {
         if !all.contains(one) {

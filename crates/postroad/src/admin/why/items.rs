@@ -1,4 +1,4 @@
-//! What an item waits for: a person, its retry time, or its provider.
+//! Explains what a queue item is waiting for: a manual release, its retry time or its provider.
 
 use proto::v1::{ItemSummary, ShowResponse};
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use crate::admin::item::{self, due_ms, message_of, number_of, reason, tries};
 use crate::failure::Failure;
 use crate::settings::MessageSelector;
 
-/// Where an item is on its way.
+/// An item's stage of delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     Held,
@@ -18,13 +18,14 @@ pub enum Stage {
     Deferred,
     Due,
     Leased,
-    /// Only the report to its sender is left.
+    /// Only the DSN to its sender is outstanding.
     Settled,
 }
 
 impl Stage {
     pub fn of_item(item: &ItemSummary, now: u64) -> Stage {
-        // An item that was never tried has no retry time, even if the queue's clock is ahead of ours.
+        // An item that was never tried has no retry time, even if the queue's clock is ahead of
+        // ours.
         let was_tried = tries(item) > 0 || !item.reason.is_empty();
         match item.state.as_str() {
             "Held" => Stage::Held,
@@ -36,7 +37,7 @@ impl Stage {
         }
     }
 
-    /// Whether the delivery nodes know what it waits for.
+    /// Returns whether the delivery nodes must be queried to explain the wait.
     pub fn depends_on_provider(self) -> bool {
         matches!(self, Stage::Due | Stage::Leased)
     }
@@ -52,10 +53,10 @@ impl Stage {
     }
 }
 
-/// The items that the command line asks about. None if the message is finished.
+/// Returns the items selected by the command line. Empty if the message is finished.
 ///
 /// # Errors
-/// The queue does not know the message, or none of its items matches.
+/// The message is unknown, or none of its items matches.
 pub fn choose(
     found: &ShowResponse,
     named: MessageSelector,
@@ -86,7 +87,7 @@ pub fn choose(
     }
 }
 
-/// Of a message that has left the queue.
+/// Describes a message that has left the queue.
 pub fn finished(id: &str, ending: &str) -> String {
     lines(&[
         ("Message", id.to_owned()),
@@ -98,7 +99,7 @@ pub fn finished(id: &str, ending: &str) -> String {
     ])
 }
 
-/// One item, with the finding about its provider if it depends on that.
+/// Describes one item, including the finding about its provider if there is one.
 pub fn text(item: &ItemSummary, finding: Option<&Finding>, now: u64) -> String {
     let id = format!(
         "{}.{}",
@@ -160,7 +161,7 @@ pub fn text(item: &ItemSummary, finding: Option<&Finding>, now: u64) -> String {
     text
 }
 
-/// An item as `queue list` gives it, with its stage and the finding.
+/// Returns the item's JSON as in `queue list`, plus its stage and the finding.
 pub fn to_json(item: &ItemSummary, finding: Option<&Finding>, now: u64) -> Value {
     let mut all = item::json(item);
     all["stage"] = json!(Stage::of_item(item, now).name());

@@ -32,13 +32,13 @@ mod tests;
 use finding::Finding;
 use items::Stage;
 
-/// Questions that are asked at once. Each waits up to two seconds for a silent node.
+/// Maximum concurrent requests. Each waits up to two seconds for an unresponsive node.
 const CONCURRENCY: usize = 8;
 
-/// Asks and explains.
+/// Runs `postroad why`.
 ///
 /// # Errors
-/// Code 1 when the queue does not know the message.
+/// Exit code 1 if the message is unknown.
 pub async fn run(settings: Why) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
     match &settings.subject {
@@ -58,7 +58,7 @@ pub struct Cause {
     pub held_by: Option<String>,
 }
 
-/// Asks about the route of `item`, or else about the default route, without reading the queue.
+/// Queries the route of `item`, or else the default route, without reading the queue.
 pub async fn cause(
     client: &QueueClient,
     destination: &str,
@@ -130,7 +130,7 @@ async fn suppressions(
     address: &str,
     settings: &Why,
 ) -> Result<Vec<Entry>, Failure> {
-    // What is not an address cannot be on a list.
+    // An invalid address cannot be on a list.
     let Ok(address) = suppression::normalize_address(address) else {
         return Ok(Vec::new());
     };
@@ -185,7 +185,8 @@ async fn message(
     Ok(())
 }
 
-/// What the delivery nodes say about an item's provider; `None` if the item waits for something else.
+/// Queries the delivery nodes about an item's provider. Returns `None` if the item waits for
+/// something else.
 async fn query_provider(
     client: &QueueClient,
     item: &ItemSummary,

@@ -15,9 +15,9 @@ use crate::failure::Failure;
 use crate::settings::Output;
 use crate::settings::pacing::Why;
 
-/// Domains that are explained. Each may cost a pass over the queue.
+/// Maximum domains explained. Each may cost a scan of the queue.
 const DOMAINS_MAX: usize = 10;
-/// Items that are read of each: one page.
+/// Maximum items read per domain: one page.
 const ITEMS_MAX: usize = 1_000;
 /// Characters of a cause in the table; `why DOMAIN` shows all of it.
 const CAUSE_MAX: usize = 160;

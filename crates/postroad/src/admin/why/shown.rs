@@ -1,4 +1,4 @@
-//! A finding for people and for programs.
+//! Formats a `postroad why` finding as text or JSON.
 
 use proto::v1::{Constraint, ConstraintKind, SharedLimit};
 use serde_json::{Value, json};
@@ -8,7 +8,8 @@ use super::finding::{Finding, Forecast, RateSource};
 use crate::admin::history::text::{or_fallback, time_ahead};
 use crate::admin::table::{plain, span};
 
-/// A line for each label. Hosts and replies come from strangers, so each value passes [`plain`].
+/// Formats one line per label. Hosts and replies are untrusted, so each value goes through
+/// [`plain`].
 pub fn lines(lines: &[(&str, String)]) -> String {
     let mut text = String::new();
     for (label, value) in lines {
@@ -19,7 +20,8 @@ pub fn lines(lines: &[(&str, String)]) -> String {
 
 const RETRY_FIELD: &str = "spec.retry of the RelayCluster";
 
-/// The same nine lines, whatever was found. One of several routes begins with its senders.
+/// Formats a finding, always as the same nine lines. One of several routes is preceded by its
+/// senders.
 pub fn text(found: &Finding, now: u64) -> String {
     let (set_by, until) = match (&found.binding, &found.failures) {
         (Some(binding), _) => (binding.set_by.clone(), until(binding, now)),
@@ -135,7 +137,7 @@ fn limits(found: &Finding) -> String {
     or_fallback(&all.join("; "), "none").to_owned()
 }
 
-/// `None` if it limits nothing.
+/// Formats a shared limit. Returns `None` if it sets no limit.
 fn limit(limit: &SharedLimit) -> Option<String> {
     let numbers = [
         (limit.connections, "connection(s)"),
@@ -227,7 +229,7 @@ fn empty(found: &Finding, now: u64) -> String {
     format!("{text}; deferred mail waits for its own retry time")
 }
 
-/// By the second, with at most one decimal, where that is 1 or more.
+/// Formats a rate: per second with at most one decimal if that is at least 1, otherwise per hour.
 fn rate(per_hour: u64) -> String {
     match per_hour {
         0..3_600 => format!("{per_hour} an hour"),
@@ -256,7 +258,7 @@ fn kind_name(constraint: &Constraint) -> &'static str {
     }
 }
 
-/// For programs. Times are milliseconds since 1970, and null where none is known.
+/// Returns the finding as JSON. Times are milliseconds since the Unix epoch, or null if unknown.
 pub fn to_json(found: &Finding, now: u64) -> Value {
     let constraint = found.binding.as_ref().map(|binding| {
         let until_ms = (binding.left_ms > 0).then_some(now.saturating_add(binding.left_ms));

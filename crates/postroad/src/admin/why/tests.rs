@@ -1,4 +1,4 @@
-//! From the answers of delivery nodes to the lines of `postroad why DOMAIN`.
+//! Tests the output of `postroad why DOMAIN` for given delivery node responses.
 
 use proto::v1::ConstraintKind::{
     self, Connections, HostsDown, Paused, ProviderPause, Rate, SlowedDown,
@@ -51,7 +51,8 @@ fn answer(nodes: Vec<NodeExplanation>) -> WhyResponse {
     }
 }
 
-/// Asks about a.example. It and b.example have 3,000 messages each, and so has a domain of another provider.
+/// Returns the finding for a.example. It, b.example and a domain of another provider have 3,000
+/// messages each.
 fn find(answer: &WhyResponse) -> Finding {
     let queued = ["a.example", "b.example", "other.example"].map(|name| DestinationSummary {
         destination: name.into(),

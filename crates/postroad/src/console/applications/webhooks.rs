@@ -201,7 +201,7 @@ async fn perform(console: &Console, name: &str, form: &Params) -> Result<(), Fai
     let action = action_of(form, now_ms())?;
     let (shards, _) = find(console, name).await?;
     match action {
-        // The webhook was found in a shard, so there is one.
+        // `shards` is not empty, because the webhook was found in one.
         Action::Test(()) => send_request(&shards[0], name, action).await.map(drop),
         Action::Replay(_) | Action::Redeliver(()) => {
             send_request_to_all(&shards, name, action).await

@@ -13,7 +13,7 @@ use crate::admin::suppress::own_tenant;
 use crate::console::{Console, page};
 use crate::failure::Failure;
 
-/// What the pages show of the configuration.
+/// The parts of the config that the pages display.
 pub struct Resources {
     pub catalog: Catalog,
     /// Sorted by domain, without retired ones.
@@ -25,13 +25,14 @@ pub struct Resources {
     pub webhooks: Vec<DocumentKey>,
 }
 
-/// The directory to read. It holds the resources of all tenants, so a tenant never gets it.
+/// Returns the resource directory to read. It holds all tenants' resources, so this is `None` for a
+/// tenant.
 pub fn directory(console: &Console) -> Option<&Path> {
     let is_admin = own_tenant(&console.client).is_none();
     console.files.as_deref().filter(|_| is_admin)
 }
 
-/// Runs work that reads files or takes long, away from the threads that carry mail.
+/// Runs file I/O or slow work on the blocking pool, off the threads that handle mail.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -54,7 +55,8 @@ impl Resources {
             let keys: Vec<String> = bodies.keys().cloned().collect();
             return blocking(move || Ok(Resources::from_queue(&keys, bodies))).await;
         }
-        // Ask this first: a refusal comes at once, whereas the watch would keep trying.
+        // Request the status first: it fails immediately if rejected, whereas the watch would keep
+        // retrying.
         let view = page::read(console.client.config().status()).await?;
         let bodies = if view.documents.is_empty() {
             BTreeMap::new()

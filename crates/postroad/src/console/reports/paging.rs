@@ -6,8 +6,8 @@ use web::Params;
 /// Rows on one page.
 pub const PAGE_ROWS: usize = 50;
 
-/// The rows of the page that the query field `name` asks for, and links to its neighbours.
-/// `link` is the list's address without that field.
+/// Returns the rows of the page selected by the query field `name`, and links to the adjacent
+/// pages. `link` is the list's URL without that field.
 pub fn paged<'a, T>(rows: &'a [T], params: &Params, name: &str, link: &str) -> (&'a [T], Markup) {
     let last = rows.len().div_ceil(PAGE_ROWS).max(1);
     let requested = params.get(name).and_then(|text| text.parse::<usize>().ok());

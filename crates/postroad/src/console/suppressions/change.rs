@@ -1,4 +1,4 @@
-//! Adds, removes and imports suppressions. A form that fails comes back with what was typed.
+//! Adds, removes and imports suppressions. A failed form is shown again with its input.
 
 use axum::extract::State;
 use axum::http::Uri;
@@ -226,7 +226,7 @@ fn import_page(console: &Console, form: &Params, failure: Option<Failure>) -> Re
     )
 }
 
-/// Reads the pasted list. Anything doubtful stops the import, unless the user has accepted it.
+/// Parses the pasted list. Any warning stops the import unless the user has accepted it.
 fn read_list(form: &Params, tenant: &str) -> Result<file::Import, Failure> {
     let options = Options {
         tenant,

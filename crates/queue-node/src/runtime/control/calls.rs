@@ -1,4 +1,5 @@
-//! What a person or the operator asks of the control group's leader: nodes in, nodes out, leaders elsewhere.
+//! Membership requests to the control group's leader: adding and removing nodes, and moving
+//! leadership.
 
 use std::time::Instant;
 
@@ -11,17 +12,19 @@ use tokio::sync::oneshot;
 use super::Control;
 use crate::event::MembersCall;
 
-/// A node that was asked to does not lead for this long, milliseconds, unless its process starts anew: ten minutes, which is
+/// Duration of a leadership pause in milliseconds, unless the node restarts first. Ten minutes is
 /// enough to drain a machine.
 const LEADERSHIP_PAUSE_MS: u64 = 10 * 60 * 1000;
 
 type Answer = oneshot::Sender<v1::ChangeMembersResponse>;
 
 impl Control {
-    /// Answers, or proposes what is asked; then the answer comes with the entry. `leader`: the address to go to instead.
+    /// Responds to a request, or returns a proposal and responds when it is applied. `leader` is
+    /// the redirect address.
     pub fn call(&mut self, call: MembersCall, leader: &str, now: Instant) -> Option<Proposal> {
-        // A new leader has heard of nobody yet: it would take everybody for silent, and a rest without the process that
-        // rests would end with that very process's first report. Whoever asks comes again in a moment.
+        // A new leader has no node reports yet. It would treat every node as down, and a leadership
+        // pause without a process ID would end at the node's first report. The client retries
+        // shortly.
         let lacks_reports = !matches!(call, MembersCall::List(_) | MembersCall::Add(..))
             && !self.controller.is_warmed_up(now);
         if !self.ready || self.leads.is_none() || self.state.cluster.is_none() || lacks_reports {
@@ -52,7 +55,7 @@ impl Control {
             MembersCall::MoveLeaders(node, answer) => {
                 let heard = self.controller.last_report.get(&node);
                 let rest = LeadershipPause {
-                    // A node that is down leads nothing; whichever process it starts may.
+                    // A node that is down leads nothing, and its next process may lead.
                     process: heard.map_or(0, |heard| heard.report.process),
                     until_ms: self.wall_ms + LEADERSHIP_PAUSE_MS,
                 };
@@ -77,7 +80,8 @@ impl Control {
         Some(proposal)
     }
 
-    /// A group that has no majority now could not let anybody go, and may be about to lose mail: a person must look first.
+    /// Rejects removing a node if one of its groups has no leader. That group cannot change members
+    /// and may be about to lose mail, so an operator must check first.
     fn may_remove(&self, node: u64, now: Instant) -> Result<(), String> {
         if self.state.leaving.contains(&node) {
             return Ok(());
@@ -114,7 +118,7 @@ impl Control {
         Ok(())
     }
 
-    /// Tells whoever waited for an entry what it did.
+    /// Responds to the request that was waiting for entry `index`.
     pub(super) fn answer(&mut self, index: u64, effects: &[ControlEffect]) {
         let later = self.by_index.split_off(&(index + 1));
         let reached = std::mem::replace(&mut self.by_index, later);
@@ -162,7 +166,7 @@ fn refuse(answer: Answer, refusal: String) {
     });
 }
 
-/// Sends whoever asks to the leader.
+/// Redirects a membership request to the leader.
 pub fn not_leader(call: MembersCall, leader: &str) {
     let not_leader = Some(v1::NotLeader {
         leader_address: leader.to_owned(),

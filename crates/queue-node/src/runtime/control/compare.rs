@@ -1,4 +1,5 @@
-//! The control group's replicas compared, as those of shards are: each digests the same state at the same entry.
+//! Detects divergence between control group replicas by comparing digests at the same entry, as for
+//! shards.
 
 use std::ops::Bound;
 use std::time::{Duration, Instant};
@@ -14,16 +15,16 @@ use crate::directory::Directory;
 
 /// Documents of one digest: applying it takes a few milliseconds.
 const DIGEST_ROWS: u32 = 500;
-/// More than that, whatever an entry says.
+/// Maximum documents per digest, regardless of what the entry requests.
 const DIGEST_ROWS_MAX: u32 = 2_000;
-/// Between two digests of a pass.
+/// Delay between two digests of a pass.
 const DIGEST_PAUSE: Duration = Duration::from_secs(1);
-/// Between two passes.
+/// Delay between two passes.
 const PASS_PAUSE: Duration = Duration::from_secs(600);
-/// A new leader waits for so long.
+/// Delay before a new leader's first pass.
 const FIRST_PASS: Duration = Duration::from_secs(10);
 
-/// How far the comparison has come.
+/// Progress of a digest pass.
 pub struct Pass {
     from: Vec<u8>,
     next_at: Instant,
@@ -49,7 +50,8 @@ impl Control {
         due.then_some((ProposalKind::Digest, command))
     }
 
-    /// Digests what an entry wants digested, and compares; the node stops when it is wrong.
+    /// Computes the digest that an entry requests and compares it. The node stops if it has
+    /// diverged.
     pub(super) fn digest(
         &mut self,
         index: u64,
@@ -73,8 +75,9 @@ impl Control {
     }
 }
 
-/// The digest of some documents behind a key, and where the next one begins; empty: this was the end. The first has the
-/// group's own state too, the last the writers. The order is part of the format.
+/// Returns the digest of the documents after key `from` and the next cursor, which is empty at the
+/// end. The first digest also covers the group's state, and the last covers the writers. The order
+/// is part of the format.
 fn digest(
     state: &ControlState,
     all: &Configuration,

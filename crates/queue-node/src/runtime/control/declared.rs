@@ -1,4 +1,4 @@
-//! What is declared: Puts that come in, and the rows that they make.
+//! Handles config writes and persists the resulting rows.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -15,7 +15,7 @@ use replica::wire::log::WireError;
 use super::Control;
 use crate::event::PutCall;
 
-/// Whether this program knows the version of the state machine that the group has come to.
+/// Checks that this release supports the group's active state machine version.
 pub fn check_version(state: &ControlState, known: u32) -> Result<(), WireError> {
     let found = state.version_in_force();
     match found <= known {
@@ -24,10 +24,10 @@ pub fn check_version(state: &ControlState, known: u32) -> Result<(), WireError> 
     }
 }
 
-/// The documents of the rows.
+/// Loads the config documents from the rows.
 ///
 /// # Errors
-/// A row is damaged.
+/// Fails if a row is corrupt.
 pub fn recover(rows: &GroupState) -> Result<Configuration, WireError> {
     let documents = rows.config(ConfigRow::Document);
     let documents = documents.values().map(|row| config::held_from_bytes(row));
@@ -42,7 +42,8 @@ pub fn recover(rows: &GroupState) -> Result<Configuration, WireError> {
 }
 
 impl Control {
-    /// Answers a Put, or proposes it; then the answer comes with the entry. `leader`: the address to go to instead.
+    /// Responds to a config write, or returns a proposal and responds when it is applied. `leader`
+    /// is the redirect address.
     pub fn put(&mut self, call: PutCall, leader: String) -> Option<Proposal> {
         if !self.ready || self.leads.is_none() || self.state.cluster.is_none() {
             redirect_put(call, leader);
@@ -137,7 +138,7 @@ fn refused(reason: &PutRefusal) -> v1::PutConfigResponse {
     answer
 }
 
-/// Sends whoever puts to the leader.
+/// Redirects a config write to the leader.
 pub fn redirect_put(call: PutCall, leader_address: String) {
     let not_leader = Some(v1::NotLeader { leader_address });
     let _ = call.answer.send(v1::PutConfigResponse {

@@ -74,7 +74,7 @@ impl Control {
             version: report.map_or_else(String::new, |report| report.version.clone()),
             groups: report.map_or(0, |report| report.replicas.len() as u32),
             leads: leads.get(&node).copied().unwrap_or(0),
-            // One that joins was never there: nobody can say that it has been away.
+            // A joining node that has never reported is not counted as absent.
             silent_ms: match silence {
                 None if self.state.joining.contains(&node) => 0,
                 _ => self.controller.silent_for(node, now).as_millis() as u64,
@@ -118,8 +118,8 @@ impl Control {
     }
 }
 
-/// First nodes that said nothing of themselves yet. Whoever did not find them here would take them for nodes that are gone:
-/// others of them may have higher ids.
+/// Returns the initial nodes that have not announced themselves yet. If omitted they would look
+/// removed, since other nodes may have higher IDs.
 fn expected(state: &ControlState) -> impl Iterator<Item = v1::MemberNode> {
     let joins = |node: &u64| v1::MemberNode {
         node: *node,

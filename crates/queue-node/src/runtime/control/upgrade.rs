@@ -1,5 +1,5 @@
-//! New versions of the state machine: what a person says of them, and when the control group raises its own. The shards follow it
-//! (`directory.allowed`).
+//! State machine upgrades: the operator's choice, and when the control group raises its version.
+//! Shards follow it (`directory.allowed`).
 
 use std::time::Instant;
 
@@ -16,10 +16,12 @@ use tokio::sync::oneshot;
 use super::Control;
 use crate::event::UpgradeCommand;
 
-/// Who writes a person's choice: a document, which programs of all versions keep.
+/// Config writer name for the operator's upgrade choice. It is stored as a document, which all
+/// releases preserve.
 const WRITER: &str = "postroad-upgrade";
 
-/// The stored form of a choice. `finish` names the version that it is for, so that the next version waits again.
+/// The stored form of a choice. `finish` names the version that it is for, so that the next version
+/// waits again.
 fn encode_choice(choice: UpgradeChoice, known: u32) -> String {
     match choice {
         UpgradeChoice::Finish => format!("finish {known}"),
@@ -27,7 +29,8 @@ fn encode_choice(choice: UpgradeChoice, known: u32) -> String {
     }
 }
 
-/// What a stored choice means to a program whose newest version is `known`. A bare `finish` is for version 4.
+/// What a stored choice means to a program whose newest version is `known`. A bare `finish` is for
+/// version 4.
 fn decode_choice(body: &[u8], known: u32) -> UpgradeChoice {
     let text = std::str::from_utf8(body).unwrap_or_default();
     let (word, version) = text.split_once(' ').unwrap_or((text, "4"));
@@ -39,8 +42,8 @@ fn decode_choice(body: &[u8], known: u32) -> UpgradeChoice {
 }
 
 impl Control {
-    /// The entry before `CreateCluster`, which names the newest version of the creating program. A note changes no row, and
-    /// every release can read it.
+    /// The entry before `CreateCluster`, which names the newest version of the creating program. A
+    /// note changes no row, and every release can read it.
     pub(super) fn creator_note(&self) -> ControlCommand {
         ControlCommand::Note {
             actor: WRITER.into(),
@@ -48,8 +51,9 @@ impl Control {
         }
     }
 
-    /// Skips the wait if a program of this version created the cluster: there is no older one to go back to. `CreateCluster`
-    /// does not show that, because a newer program may replay it at any time.
+    /// Skips the wait if a program of this version created the cluster: there is no older one to go
+    /// back to. `CreateCluster` does not show that, because a newer program may replay it at any
+    /// time.
     pub(super) fn read_creator_note(&mut self, command: &ControlCommand) {
         if self.state.cluster.is_none() && *command == self.creator_note() {
             self.gate.cluster_created();
@@ -76,7 +80,8 @@ impl Control {
         }
     }
 
-    /// What becomes of the next version. `voters`: what the programs of this group's voters know.
+    /// Decides the upgrade status. `voters` is the newest version that all of this group's voters
+    /// support.
     pub(super) fn upgrade(&mut self, voters: u32, now: Instant) -> UpgradeStatus {
         let (known, choice) = (self.known(voters, now), self.choice());
         self.gate
@@ -96,7 +101,7 @@ impl Control {
         (version >= command.min_version()).then_some((ProposalKind::Version, command))
     }
 
-    /// A person asks, or chooses.
+    /// Handles an operator's upgrade status query or choice.
     pub(super) fn handle_upgrade_command(
         &mut self,
         command: UpgradeCommand,
@@ -126,7 +131,7 @@ impl Control {
         }
     }
 
-    /// How it stands, for the person who asked.
+    /// Returns a response describing the upgrade status.
     pub(super) fn upgrade_status_response(&mut self, now: Instant) -> v1::ChangeMembersResponse {
         v1::ChangeMembersResponse {
             done: self.upgrade(self.min_voter_version, now).to_string(),
@@ -188,7 +193,8 @@ mod tests {
         assert_eq!(decode_choice(hold.as_bytes(), 5), UpgradeChoice::Hold);
     }
 
-    /// What a replica of version 4 decides after it has applied the first entries of a leader that knew `creator`.
+    /// What a replica of version 4 decides after it has applied the first entries of a leader that
+    /// knew `creator`.
     fn after_creation_by(creator: u32) -> UpgradeStatus {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path(), StoreConfig::default()).unwrap();

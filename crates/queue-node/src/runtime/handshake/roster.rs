@@ -1,5 +1,5 @@
-//! Who there is, as the control group's leader says: how a node joins, how it learns of others, how it learns that it has no
-//! place any more.
+//! Applies the node list from the control group's leader, through which a node joins, discovers
+//! peers and learns of its removal.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,16 +15,17 @@ use super::{Handshake, INTRODUCTION_INTERVAL, MembershipUpdate};
 use crate::config::{Config, Error};
 use crate::identity::{Introduction, Roster, StoreState};
 
-/// How often a node that waits to be added says so.
+/// Interval between log messages while waiting to be added.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Handshake {
-    /// What is known of the nodes, as it changes.
+    /// Watches the cluster's node list.
     pub fn watch_membership(&self) -> watch::Receiver<MembershipUpdate> {
         self.news.subscribe()
     }
 
-    /// Peer addresses of all nodes: as the control group's leader last said, else those of the first nodes.
+    /// Peer addresses of all nodes: as the control group's leader last said, else those of the
+    /// first nodes.
     pub fn addresses(&self, config: &Config) -> BTreeMap<u64, String> {
         let watch_membership = self.news.borrow();
         if watch_membership.roster.nodes.is_empty() {
@@ -36,8 +37,9 @@ impl Handshake {
             .collect()
     }
 
-    /// A new directory waits until somebody adds its node: the control group's leader then calls. It introduces itself to the
-    /// nodes that it was given, so that a wiped disk under an old id hears at once that it must not come back.
+    /// Waits until an operator adds this node and the control group's leader contacts it. Meanwhile
+    /// it introduces itself to the configured nodes, so that a wiped disk under an old ID is
+    /// rejected immediately.
     pub(super) async fn wait_to_be_added(&self, config: &Config) -> Result<(), Error> {
         let mut watch_membership = self.watch_membership();
         let mut remind = tokio::time::Instant::now();
@@ -73,7 +75,7 @@ impl Handshake {
         }
     }
 
-    /// A node that was removed and comes back.
+    /// Returns a rejection message if the introducing node was removed from the cluster.
     pub(super) fn removed(&self, asking: &Introduction) -> Option<String> {
         let watch_membership = self.news.borrow();
         let roster = &watch_membership.roster;
@@ -83,10 +85,10 @@ impl Handshake {
         gone.then(|| removed(asking.node, roster.highest))
     }
 
-    /// Takes what the control group's leader says of the nodes; durable when it returns.
+    /// Durably applies the node list from the control group's leader.
     ///
     /// # Errors
-    /// A text for the leader: this node does not listen, and why.
+    /// Returns the reason for rejecting the request, for the leader.
     pub fn apply_steer_request(&self, name: &str, wire: &v1::SteerRequest) -> Result<(), String> {
         let roster = roster(wire)?;
         let mut inner = self.lock();
@@ -128,7 +130,8 @@ impl Handshake {
         Ok(())
     }
 
-    /// What this node says of itself to the control group's leader; its replicas are added by the Raft thread.
+    /// Returns this node's status report for the control group's leader. The Raft thread adds the
+    /// replicas.
     pub fn report(&self) -> v1::SteerReport {
         v1::SteerReport {
             state: self.to_wire().state,
@@ -141,7 +144,8 @@ impl Handshake {
 }
 
 impl super::Inner {
-    /// Whether the sender is the control group's leader of this cluster, as far as can be seen here.
+    /// Whether the sender is the control group's leader of this cluster, as far as can be seen
+    /// here.
     fn may_steer(&self, name: &str, wire: &v1::SteerRequest) -> Result<(), String> {
         let own = &self.identity;
         let (node, from) = (own.node, wire.from_node);
@@ -172,7 +176,7 @@ impl super::Inner {
     }
 }
 
-/// Why this node cannot take part, for good.
+/// Returns why this node is permanently excluded from the cluster, if it is.
 fn exclusion_reason(
     own: &crate::identity::Identity,
     wire: &v1::SteerRequest,

@@ -1,5 +1,5 @@
-//! Whether octets that came from another replica are those that edges took: by the digest in the rows of the messages that
-//! refer to them. The other replica's own digest only says that they came over whole.
+//! Verifies data fetched from another replica against the edge node's digest in the rows of the
+//! messages that refer to it. The other replica's own digest only covers the transfer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -8,17 +8,18 @@ use bytes::Bytes;
 
 use replica::state::ExpectedDigest;
 
-/// What one message says of an entry.
+/// Verifies one entry's data against the digest of a message that refers to it.
 #[derive(Debug)]
 pub struct EntryVerifier {
     expected_digests: ExpectedDigest,
     index: u64,
-    /// The data of its other entries, when it came in several.
+    /// Data of the message's other entries, if its body spans several.
     others: BTreeMap<u64, Bytes>,
 }
 
 impl EntryVerifier {
-    /// By a message that refers to entry `index`, and the data of its [`EntryVerifier::others`].
+    /// Creates a verifier for entry `index` from a message's digest and the data of its
+    /// [`EntryVerifier::others`].
     pub fn new(
         expected_digests: &ExpectedDigest,
         index: u64,
@@ -31,19 +32,19 @@ impl EntryVerifier {
         }
     }
 
-    /// The other entries that a message consists of.
+    /// Returns the indexes of the message's entries other than `index`.
     pub fn others(expected_digests: &ExpectedDigest, index: u64) -> BTreeSet<u64> {
         let entries = expected_digests.extents.iter().map(|extent| extent.index);
         entries.filter(|entry| *entry != index).collect()
     }
 
-    /// Whether the message is whole with this data of the entry.
+    /// Returns whether the message matches its digest when the entry has this data.
     pub fn verify(&self, data: &Bytes) -> bool {
         let of = |index| {
             let other = self.others.get(&index).cloned();
             Ok::<_, Infallible>(match index == self.index {
                 true => data.clone(),
-                // All of them were gathered.
+                // The caller supplied all other entries.
                 false => other.unwrap_or_default(),
             })
         };
@@ -72,7 +73,7 @@ mod tests {
         }
     }
 
-    /// Another replica's body may be rotten too, under a checksum that it took of what it has.
+    /// Another replica's copy may be corrupt too, with a checksum computed over the corrupt data.
     #[test]
     fn body_must_match_edge_digest() {
         let whole = expected_digests(b"body", &[(7, 0, 4)]);

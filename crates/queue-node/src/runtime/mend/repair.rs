@@ -1,4 +1,4 @@
-//! Repairs: a damaged body that something refers to is fetched, proved, written again, and its reference moved.
+//! Repairs a referenced corrupt body: fetches it, verifies it, rewrites it and updates its row.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::Sender;
@@ -15,25 +15,27 @@ use super::BodyRepairer;
 use super::proof::EntryVerifier;
 use crate::event::{LogEvent, Mailboxes, StateEvent};
 
-/// Pause after a repair: at most 20 entries a second, 25 MiB of big ones. Mail must not wait for repairs.
+/// Pause after a repair: at most 20 entries a second, 25 MiB of big ones. Mail must not wait for
+/// repairs.
 const REPAIR_PAUSE: Duration = Duration::from_millis(50);
 
-/// Bodies that could not be mended (no other replica had them, no room) are tried again after this.
+/// Retry interval for bodies that could not be repaired, because no replica had them or the disk
+/// was full.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What the rows say of damaged entries, by replica: looked up when it is needed, once a round, because all messages are
-/// passed by for it.
+/// Expected digests of the messages in corrupt entries, by replica. Loaded lazily once per round,
+/// because it scans all messages.
 type DigestsByReplica = Option<BTreeMap<u32, Vec<ExpectedDigest>>>;
 
 enum RepairStatus {
-    /// Written soon.
+    /// The rewrite was queued.
     InProgress,
-    /// Nothing refers to the damage.
+    /// Nothing refers to the corrupt location.
     Over,
 }
 
 impl BodyRepairer {
-    /// Mends what is damaged and referred to, one after another, until the node ends.
+    /// Repairs referenced corrupt bodies one at a time until the node shuts down.
     pub async fn run(self, mail: Mailboxes, log: Sender<LogEvent>) {
         loop {
             let all: Vec<_> = self.damaged().iter().map(|(key, at)| (*key, *at)).collect();
@@ -43,7 +45,7 @@ impl BodyRepairer {
                     .repair(&mail, &log, group, index, from, &mut digests)
                     .await
                 {
-                    // Until the state refers to the new place, or to none, it is looked at again.
+                    // Check it again until the state no longer refers to the old location.
                     Ok(RepairStatus::InProgress) => {}
                     Ok(RepairStatus::Over) => {
                         let mut damaged = self.damaged();
@@ -80,7 +82,7 @@ impl BodyRepairer {
         asked.map_err(|_| "the node ends".to_owned())?;
         let located = located.await.map_err(|_| "the node ends".to_owned())?;
         let Some((replica, _)) = located.filter(|(_, at)| *at == from) else {
-            // Settled, or whole elsewhere.
+            // The message was settled, or the body has an intact copy elsewhere.
             return Ok(RepairStatus::Over);
         };
         let data = self.fetch_verified(replica, index, from, digests).await?;
@@ -100,7 +102,8 @@ impl BodyRepairer {
         Ok(RepairStatus::InProgress)
     }
 
-    /// The data of a damaged entry as another replica has it, and as the edges took it.
+    /// Fetches a corrupt entry's data from another replica and verifies it against the edge nodes'
+    /// digests.
     async fn fetch_verified(
         &self,
         replica: u32,
@@ -134,10 +137,11 @@ impl BodyRepairer {
         }
     }
 
-    /// What the messages that refer to an entry say of it. Empty: none does durably.
+    /// Returns a verifier for each message that durably refers to the entry.
     ///
     /// # Errors
-    /// It cannot be looked up now, or what they consist of beside cannot be had now: without a proof nothing is written.
+    /// Fails if the messages or their other entries are currently unavailable. Unverified data is
+    /// never written.
     async fn proofs(
         &self,
         replica: u32,
@@ -173,7 +177,7 @@ impl BodyRepairer {
         Ok(proofs)
     }
 
-    /// The messages that refer to anything that is damaged now.
+    /// Loads the expected digests of the messages that refer to any corrupt entry.
     async fn load_expected_digests(&self) -> DigestsByReplica {
         let rows = self.inner.rows.upgrade()?;
         let replica = |group| rows.replica_of(group);
@@ -196,7 +200,8 @@ impl BodyRepairer {
         }
     }
 
-    /// The data of an undamaged entry of the same message: from the log, or else from another replica.
+    /// The data of an undamaged entry of the same message: from the log, or else from another
+    /// replica.
     async fn read_sibling_entry(&self, replica: u32, index: u64) -> Option<Bytes> {
         let rows = self.inner.rows.upgrade()?;
         let reader = self.inner.reader.clone();

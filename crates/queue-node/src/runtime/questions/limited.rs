@@ -1,5 +1,5 @@
-//! What a shard's leader knows beyond its rows. An item that waits at a delivery node for a limit
-//! is leased by its row, but is shown and counted as waiting.
+//! Leader state that is not in the store. A leased item that is rate-limited on its delivery node
+//! is displayed and counted as waiting.
 
 use std::collections::HashMap;
 
@@ -8,18 +8,18 @@ use mail::Destination;
 use proto::{WAITING_FOR_LIMIT, v1};
 use queue::{Item, ItemId, ItemState, Timestamp};
 
-/// A shard's leader at one moment.
+/// A point-in-time view of a shard leader.
 pub struct LeaderView<'a> {
     /// The leader.
     pub leader: &'a Leader,
-    /// The streams of the delivery nodes.
+    /// The lease streams of the delivery nodes.
     pub streams: &'a Streams,
     /// The current time as it is shown to clients.
     pub time: Timestamp,
 }
 
 impl LeaderView<'_> {
-    /// The limit that a leased item waits for at its delivery node.
+    /// Returns the rate limit that blocks a leased item on its delivery node.
     pub(super) fn limit(&self, id: ItemId, item: &Item) -> Option<&str> {
         let ItemState::Leased { session, .. } = item.state else {
             return None;
@@ -28,7 +28,7 @@ impl LeaderView<'_> {
         limited.get(&id).map(|limit| &**limit)
     }
 
-    /// How many leased items of each destination wait for a limit.
+    /// Returns the number of rate-limited leased items per destination.
     pub(super) fn limited_counts(&self, rows: &mut impl ShardRows) -> HashMap<Destination, u64> {
         let (shard, mut counts) = (self.leader.shard, HashMap::new());
         for session in self.streams.sessions_of(shard) {
@@ -43,7 +43,8 @@ impl LeaderView<'_> {
         counts
     }
 
-    /// Sets `limit` where the item waits for one, at a delivery node or in a parked lane.
+    /// Sets the summary's `limit` if the item is rate-limited, on a delivery node or in a parked
+    /// lane.
     pub(super) fn add_limit(&self, id: ItemId, item: &Item, summary: &mut v1::ItemSummary) {
         if let Some(limit) = self.limit(id, item) {
             summary.limit = limit.to_owned();
@@ -53,10 +54,10 @@ impl LeaderView<'_> {
             if summary.due_ms <= self.time.0 {
                 summary.limit = limit.to_owned();
             }
-            // The lane is woken when there is room, so the end of its park says nothing.
+            // The lane is woken when capacity frees up, so its park deadline is meaningless.
             (summary.paused, summary.paused_until_ms) = (String::new(), 0);
         }
-        // Where a lane cannot be parked, the node defers its surplus with this reason.
+        // If a lane cannot be parked, the delivery node defers the excess items with this reason.
         if let Some(limit) = summary.reason.strip_prefix(WAITING_FOR_LIMIT) {
             if summary.state == "Waiting" && summary.limit.is_empty() {
                 summary.limit = limit.to_owned();

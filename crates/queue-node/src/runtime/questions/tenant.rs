@@ -1,4 +1,5 @@
-//! Questions that are limited to one tenant. An item of another tenant is treated as one that does not exist, also within a shared message.
+//! Tenant-scoped queries. Items of other tenants are treated as nonexistent, even within a shared
+//! message.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +16,8 @@ use crate::event::ShardRequest;
 /// An item number that no message has.
 const NO_ITEM: u32 = u32::MAX;
 
-/// Answers a question. An Act is returned for the leader to propose, with only the tenant's items left in it.
+/// Answers a query. An `Act` request is restricted to the tenant's items and returned for the
+/// leader to propose.
 pub fn answer(
     tenant: &str,
     question: ShardRequest,
@@ -33,7 +35,7 @@ pub fn answer(
                     let item = rows.items().get(&id);
                     item.is_some_and(|item| owns(tenant, id, &item, rows))
                 });
-                // It stays in the request, so that it is counted as missing.
+                // Keep the item in the request so that it is counted as missing.
                 if !own {
                     named.number = NO_ITEM;
                 }
@@ -50,7 +52,8 @@ fn owns(tenant: &str, id: ItemId, item: &Item, rows: &mut impl ShardRows) -> boo
     message.is_some_and(|message| **item.tenant(&message) == *tenant)
 }
 
-/// The shard's counters do not tell tenants apart, so this counts one page of items. The client adds the pages up.
+/// Counts one page of the tenant's items, because shard counters are not per tenant. The client
+/// sums the pages.
 fn summary(
     tenant: &str,
     request: &v1::SummaryRequest,
@@ -63,7 +66,7 @@ fn summary(
         .ok()
         .map(|message| ItemId { message, number: 0 });
     let page = rows.items().range(from.as_ref(), LIST_SCAN_ROWS_MAX + 1);
-    // A message that the page cuts is left to the next page, so that it counts once.
+    // Leave a message that spans the page boundary to the next page, so that it is counted once.
     let next = page.get(LIST_SCAN_ROWS_MAX).map(|(id, _)| id.message);
     let mut messages = BTreeSet::new();
     let mut by_name: BTreeMap<String, v1::DestinationSummary> = BTreeMap::new();
@@ -118,7 +121,8 @@ fn list(
     found
 }
 
-/// The row of a finished message names no tenant, so such a message is not found here. The history has it.
+/// Shows a queued message. Finished messages have no tenant in their row, so they are only found in
+/// the history.
 fn show(
     tenant: &str,
     request: &v1::ShowRequest,
@@ -151,7 +155,7 @@ fn show(
 
 fn retain_tenant_items(tenant: &str, items: &mut Vec<v1::ItemSummary>) {
     items.retain(|item| item.tenant == tenant);
-    // A pause is shared, and its text may quote the reply to another tenant's mail.
+    // Pauses are shared between tenants, and the text may quote a reply to another tenant's mail.
     for item in items.iter_mut().filter(|item| !item.paused.is_empty()) {
         item.paused = "recent attempts at this destination failed".into();
     }

@@ -1,4 +1,4 @@
-//! A node's directory, with a real store and a real log, as deaths of the process and hands of people leave it.
+//! Recovery tests with a real store and log, after process crashes and manual file changes.
 
 use std::path::Path;
 use std::sync::mpsc;
@@ -24,7 +24,7 @@ use crate::runtime::{Health, Helpers};
 
 const INCARNATION: u128 = 42;
 const GROUP: u32 = 1;
-/// What the receiver has before, and what the snapshot brings.
+/// Index and term on the receiver before (`OLD`) and after (`NEW`) the snapshot.
 const OLD: (u64, u64) = (5, 1);
 const NEW: (u64, u64) = (40, 4);
 
@@ -68,7 +68,7 @@ fn tls(dir: &Path) -> Arc<NodeTls> {
     Arc::new(NodeTls::load(&out).unwrap())
 }
 
-/// 100 kB that follow from the entry.
+/// Returns a deterministic 100 kB body for an entry.
 fn body(index: u64) -> Bytes {
     let octet = |at: u64| (at * 7 + index * 31) as u8;
     (0..100_000).map(octet).collect::<Vec<_>>().into()
@@ -118,7 +118,7 @@ fn apply(rows: &mut GroupState, index: u64, term: u64, location: wal::Location) 
     rows.set_applied(index, term);
 }
 
-/// Stages what another replica would send: entries 11 to 40, each a message.
+/// Stages a snapshot as if from another replica: entries 11 to 40, one message each.
 fn stage(dir: &Path, id: u64) -> SnapshotMeta {
     let other = TempDir::new().unwrap();
     let store = Store::open(other.path(), StoreConfig::default()).unwrap();
@@ -166,8 +166,8 @@ fn stage(dir: &Path, id: u64) -> SnapshotMeta {
     }
 }
 
-/// A copy of a directory whose log prepares spare segments meanwhile: one that gets its new name just then is missed, and `cp`
-/// says so; the next copy has it.
+/// Copies a directory. Retries because `cp` fails if the log renames a spare segment during the
+/// copy.
 fn copy_of(dir: &std::path::Path) -> TempDir {
     for _ in 0..20 {
         let copy = TempDir::new().unwrap();
@@ -183,7 +183,7 @@ fn copy_of(dir: &std::path::Path) -> TempDir {
     panic!("{} cannot be copied", dir.display())
 }
 
-/// A node that took part: five messages in its log and its rows.
+/// An initialized node with five messages in its log and store.
 struct Node {
     config: Config,
     replica: u32,
@@ -230,7 +230,7 @@ impl Node {
         }
     }
 
-    /// What a start makes of a copy of the directory as it is now, and the next start of that: the index that is applied.
+    /// Recovers a copy of the directory twice and returns the applied index.
     fn recover_copy(&self, when: &str) -> u64 {
         let copy = copy_of(&self.config.dir);
         let mut config = self.config.clone();
@@ -241,7 +241,7 @@ impl Node {
         first
     }
 
-    /// All that the rows name is there, octet for octet, and log and rows fit together.
+    /// Checks that all referenced bodies are intact and that the log and the store are consistent.
     fn check(&self, config: &Config, when: &str) -> u64 {
         let found = recover(config, INCARNATION);
         let mut found = found.unwrap_or_else(|error| panic!("{when}: {error}"));
@@ -276,8 +276,8 @@ impl Node {
     }
 }
 
-/// Curvine#1551, etcd#12691: a crash around the installation of a snapshot. The process dies between any two operations of
-/// an installation, with the store and the log that a node has.
+/// Simulates a crash between each pair of steps of a snapshot install, with a real store and log
+/// (Curvine#1551, etcd#12691).
 #[test]
 fn trap_4_snapshot_install_is_atomic_across_crashes() {
     let node = Node::new();
@@ -294,7 +294,7 @@ fn trap_4_snapshot_install_is_atomic_across_crashes() {
         install(&staging, &helper, replica, &installed, &importer, &log)
     });
     let mut writes = 0;
-    // Until the installation lets go of its end.
+    // Runs until the installer drops its sender.
     while let Ok(event) = mail.recv() {
         let LogEvent::Bodies {
             pin_owner: who,
@@ -334,12 +334,13 @@ fn trap_4_snapshot_install_is_atomic_across_crashes() {
     assert_eq!(node.recover_copy("marked"), NEW.0);
 }
 
-/// A segment of which the log needs nothing any more, but mail that is parked: nobody missed it.
+/// Recovery must notice a missing segment that the log no longer needs but that still holds queued
+/// mail.
 #[test]
 fn recovery_reports_bodies_in_deleted_segments() {
     let node = Node::new();
     let mut it = recover(&node.config, INCARNATION).unwrap();
-    // Parked mail of before, in segments that the log is done with.
+    // Write queued mail into segments that the log has fully truncated.
     let rows = it.state.shards.get_mut(&GROUP).unwrap();
     let mut places = BTreeMap::new();
     for index in OLD.0 + 1..=60 {

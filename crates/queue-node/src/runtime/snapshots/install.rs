@@ -1,6 +1,9 @@
-//! Installing a staged snapshot, in a thread of its own: bodies into the log, rows into a slot of the store, then one
-//! batch that makes both the group's. Only after that is Raft told, and the log made to begin at the snapshot. A crash
-//! before the batch leaves the old state; one after it is completed at the next start (see `recover`).
+//! Installs a staged snapshot on a dedicated thread. Bodies are written to the log and rows to a
+//! store slot, then one batch activates both. Only then is Raft notified and the log reset to the
+//! snapshot.
+//!
+//! A crash before the batch leaves the old state. A crash after it is completed at the next start
+//! (see `recover`).
 
 use std::sync::mpsc::{self, Sender};
 
@@ -14,10 +17,10 @@ use wal::{Location, WriteError};
 use crate::event::{InstallError, LogEvent};
 use crate::runtime::Helper;
 
-/// Octets of bodies in one write to the log.
+/// Body bytes per log write.
 const WRITE_BYTES: usize = 2 << 20;
 
-/// Installs what is staged into the rows of a replica, which is named as the log does. Blocking; for as long as it takes to write it.
+/// Installs a staged snapshot into `replica` (a log group ID). Blocks until it is written.
 ///
 /// # Errors
 /// [`InstallError`]: nothing has changed.
@@ -58,7 +61,7 @@ pub fn install(
     Ok(import.switch((made.index, made.term))?)
 }
 
-/// Bodies on their way into the log.
+/// Batches snapshot bodies and writes them to the log.
 struct BodyWriter<'a> {
     helper: &'a Helper,
     log: &'a Sender<LogEvent>,

@@ -1,8 +1,8 @@
-//! Snapshots on their way: what this node sends, what it receives, and what it installs. One hub a node; the Raft thread
-//! tells it what Raft wants, the state thread gives it rows, gRPC tasks carry the octets.
+//! Coordinates sending, receiving and installing snapshots. Each node has one coordinator. The Raft
+//! thread makes requests, the state thread supplies rows, and gRPC tasks transfer the data.
 //!
-//! Every send ends in one report to Raft, by [`SendGuard`]'s drop if by nothing else: a follower whose snapshot nobody
-//! reports is paused for ever.
+//! Every send is reported to Raft exactly once, at the latest when [`SendGuard`] is dropped.
+//! Otherwise replication to the follower would be paused forever.
 
 mod install;
 mod receive;
@@ -26,29 +26,29 @@ use replica::snapshot::Staging;
 use replica::state::Export;
 use wal::LogReader;
 
-/// Snapshots that a node makes and sends at once: each reads the disk that everybody's mail needs.
+/// Maximum concurrent outgoing snapshots per node. Each competes with mail for disk reads.
 const OUTGOING_MAX: usize = 2;
 
-/// Snapshots that a node receives at once.
+/// Maximum concurrent incoming snapshots per node.
 const INCOMING_MAX: usize = 2;
 
-/// A snapshot that is made, or being sent.
+/// A snapshot that is ready to send or being sent.
 struct Outgoing {
-    /// Until it is sent.
+    /// `None` once sending has started.
     export: Option<Export>,
-    /// Octets of bodies that left, and how many there are, about.
+    /// Body bytes sent so far, out of an estimated `total`.
     sent: Arc<AtomicU64>,
     total: u64,
-    /// Nobody needs it any more.
+    /// Cancelled when the snapshot is no longer needed.
     dropped: CancellationToken,
 }
 
 /// A snapshot that is received, staged or being installed.
 struct Incoming {
     id: u64,
-    /// That are staged.
+    /// Bytes staged so far.
     staged_bytes: u64,
-    /// Octets of the disk that it takes in all, staged and in the log.
+    /// Total disk bytes required, for staging and the log.
     required_bytes: u64,
     /// Its file is being removed.
     is_discarded: bool,
@@ -67,13 +67,13 @@ struct Inner {
     mender: BodyRepairer,
 }
 
-/// The hub. Cheap to clone.
+/// The node's snapshot coordinator. Cheap to clone.
 #[derive(Clone)]
 pub struct Snapshots(Arc<Inner>);
 
 impl Snapshots {
-    /// For a node that starts, in its runtime. What an earlier life staged is removed. `mender` brings what this disk does not
-    /// give back of a body that is to be sent.
+    /// Creates the coordinator and removes leftover staged files. Must be called within the
+    /// runtime. `mender` fetches outgoing bodies that are unreadable locally.
     ///
     /// # Errors
     /// The staging directory cannot be emptied.
@@ -125,22 +125,22 @@ impl Snapshots {
         &self.0.staging
     }
 
-    /// Ends all sends.
+    /// Cancels all sends.
     pub fn close(&self) {
         let mut outgoing = self.outgoing();
         for outgoing in outgoing.values() {
             outgoing.dropped.cancel();
         }
-        // Those that nobody asked for still hold the store.
+        // Snapshots that were never sent still hold a reference to the store.
         outgoing.clear();
     }
 
-    /// Whether one more may be made.
+    /// Returns whether another outgoing snapshot may be created.
     pub fn can_create(&self) -> bool {
         self.outgoing().len() < OUTGOING_MAX
     }
 
-    /// A snapshot was made: its segments stay until it is sent or dropped.
+    /// Registers a new snapshot and pins its segments until it is sent or dropped.
     pub fn register_outgoing(&self, id: u64, export: Export) {
         let segments = self.0.reader.segments();
         segments.pin(id, export.segments.iter().copied());
@@ -153,7 +153,7 @@ impl Snapshots {
         self.outgoing().insert(id, outgoing);
     }
 
-    /// Nobody needs it any more.
+    /// Cancels an outgoing snapshot that is no longer needed.
     pub fn cancel_outgoing(&self, id: u64) {
         let mut outgoing = self.outgoing();
         let Some(it) = outgoing.get(&id) else {
@@ -167,7 +167,7 @@ impl Snapshots {
         }
     }
 
-    /// Sends one that was made, in a task of its own.
+    /// Sends a registered snapshot in a new task.
     pub fn send(&self, group: u32, to: u64, id: u64, message: Message) {
         let report = SendGuard {
             hub: self.clone(),
@@ -180,24 +180,24 @@ impl Snapshots {
         self.0.runtime.spawn(send::send(hub, report, message));
     }
 
-    /// How far one is, for people.
+    /// Returns human-readable progress of an outgoing snapshot.
     pub fn progress(&self, id: u64) -> String {
         let outgoing = self.outgoing();
         let Some(it) = outgoing.get(&id) else {
             return "snapshot".to_owned();
         };
         let sent = it.sent.load(Ordering::Relaxed);
-        // The total is an estimate; who waits for the receiver's last fsync is not done yet.
+        // Cap at 99%: the total is an estimate, and the receiver's final fsync is still pending.
         let percent = (sent * 100).checked_div(it.total).unwrap_or(0).min(99);
         format!("snapshot {percent} %, {} MiB", sent >> 20)
     }
 
-    /// Octets that are staged.
+    /// Returns the total bytes staged.
     pub fn staged_bytes(&self) -> u64 {
         self.incoming().values().map(|it| it.staged_bytes).sum()
     }
 
-    /// The replica for which something was done is no longer here, and another one of its group is not here yet.
+    /// Cleans up after a snapshot event for a group that no longer has a replica on this node.
     pub fn handle_orphaned(&self, group: u32, input: SnapshotInput) {
         match input {
             SnapshotInput::Made { made, .. } => {
@@ -214,7 +214,8 @@ impl Snapshots {
         }
     }
 
-    /// [`Snapshots::discard`] for Raft and for tasks, which must not wait while gigabytes are removed.
+    /// Runs [`Snapshots::discard`] in the background. Raft and async tasks must not block while
+    /// gigabytes are deleted.
     pub fn discard_later(&self, group: u32, id: u64) {
         let (hub, helper) = (self.clone(), self.helper());
         self.0.runtime.spawn_blocking(move || {
@@ -223,9 +224,10 @@ impl Snapshots {
         });
     }
 
-    /// What is staged of a group is of no use, or is installed.
+    /// Deletes a group's staged snapshot once it is installed or no longer useful.
     pub fn discard(&self, group: u32, id: u64) {
-        // It keeps the group's place until its file is gone, but not the lock: tasks take that.
+        // Keep the group's slot until the file is deleted, but release the lock, which async tasks
+        // also take.
         match self.incoming().get_mut(&group) {
             Some(it) if it.id == id && !it.is_discarded => it.is_discarded = true,
             _ => return,
@@ -237,7 +239,7 @@ impl Snapshots {
     }
 }
 
-/// Tells Raft how a send went, whatever happens to the task.
+/// Drop guard that reports the outcome of a send to Raft, however the task ends.
 struct SendGuard {
     hub: Snapshots,
     group: u32,

@@ -1,5 +1,5 @@
-//! Receiving a snapshot: checked as it comes, staged, fsynced, then handed to Raft. Whatever is wrong, nothing that this
-//! replica had is touched (nats#7556).
+//! Receives a snapshot: validates, stages and fsyncs it, then passes it to Raft. A failure never
+//! touches the replica's existing state (nats#7556).
 
 use bytes::Bytes;
 use proto::v1;
@@ -13,16 +13,16 @@ use wal::DiskUsage;
 
 use super::{INCOMING_MAX, Incoming, Snapshots};
 
-/// Chunks between the network and the disk.
+/// Chunks buffered between the network and the disk.
 const CHUNKS_AHEAD: usize = 2;
 
-/// How long the sender may be silent.
+/// Idle timeout for the sender.
 const IDLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
-/// Free octets of the disk that a snapshot leaves beside what it needs.
+/// Disk bytes that must remain free beyond what a snapshot needs.
 const SPARE_BYTES: u64 = 1 << 20;
 
-/// Takes a group's place among those that are received; gives it back if nothing came of it.
+/// A group's slot among the incoming snapshots. Released on drop unless the transfer succeeded.
 struct IncomingSlot {
     hub: Snapshots,
     group: u32,
@@ -40,10 +40,10 @@ impl Drop for IncomingSlot {
 }
 
 impl Snapshots {
-    /// Receives the snapshot that `frame` announces; its sender was checked.
+    /// Receives the snapshot announced by `frame`. The sender must already be verified.
     ///
     /// # Errors
-    /// A refusal for the sender: what is wrong, with which group.
+    /// A rejection message for the sender, naming the group and the problem.
     pub async fn receive(
         &self,
         frame: v1::PeerFrame,
@@ -66,7 +66,7 @@ impl Snapshots {
                 return Err(refused("a chunk without records".to_owned()));
             };
             if to.send(records).await.is_err() {
-                // It says why below.
+                // The writer failed. Its error is returned below.
                 break;
             }
         }
@@ -81,7 +81,7 @@ impl Snapshots {
     }
 
     fn reserve_slot(&self, group: u32, made: &SnapshotMeta) -> Result<IncomingSlot, String> {
-        // Staged, and then in the log.
+        // Bodies are stored twice: staged, then in the log.
         let needed = made.body_bytes.saturating_mul(2) + SPARE_BYTES;
         let mut incoming = self.incoming();
         if let Some(other) = incoming.get(&group) {
@@ -114,7 +114,7 @@ impl Snapshots {
         })
     }
 
-    /// Checks and writes, in a thread.
+    /// Validates chunks and writes them to the staging file. Blocking.
     fn stage(
         &self,
         group: u32,
@@ -159,9 +159,10 @@ impl Snapshots {
     }
 }
 
-/// Whether a snapshot of `needed` octets can be staged and installed beside others, which will take `others` more.
+/// Checks that the disk has room for `needed` bytes, given that other snapshots will use `others`
+/// more.
 fn check_disk_space(disk: &DiskUsage, needed: u64, others: u64) -> Result<(), String> {
-    // Nothing was measured yet.
+    // Disk usage has not been measured yet.
     if disk.limit == 0 {
         return Ok(());
     }
@@ -180,7 +181,7 @@ fn check_disk_space(disk: &DiskUsage, needed: u64, others: u64) -> Result<(), St
     ))
 }
 
-/// The group, the message for Raft, and what it says of the snapshot.
+/// Parses the first frame into the group, the Raft message and the snapshot metadata.
 fn parse_first_frame(frame: v1::PeerFrame) -> Result<(u32, Message, SnapshotMeta), String> {
     let from = frame.from_node;
     let mut messages = frame.messages.into_iter();
@@ -207,8 +208,8 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// Without the reserve, a snapshot was staged whole, found no segment when it was installed, and the node closed and opened again
-    /// to try the same.
+    /// Ignoring the reserve would let a snapshot be staged but fail to install for lack of a
+    /// segment, making the node reopen and retry forever.
     #[test]
     fn space_check_counts_reserve_and_other_snapshots() {
         let disk = DiskUsage {

@@ -1,4 +1,5 @@
-//! Sending a snapshot: a thread reads rows and bodies, a task carries them over a connection of its own.
+//! Sends a snapshot. A thread reads rows and bodies, and a task streams them over a dedicated
+//! connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,26 +22,26 @@ use wal::{Location, LogReader};
 use super::{SendGuard, Snapshots};
 use crate::runtime::Helper;
 
-/// Octets a second that one snapshot takes at most: the disk and the network belong to mail first.
+/// Bandwidth limit per snapshot. Mail has priority on disk and network.
 const BYTES_PER_SECOND: u64 = 200_000_000;
 
-/// A connection that stands, and takes nothing for so long, is given up; so is an answer that does not come.
+/// Timeout for a connection that makes no progress, and for the response.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Octets a second at which a receiver compares its bodies with what edges took, at least, once it has them all: for so long
-/// its answer may take beyond [`STALL_TIMEOUT`].
+/// Assumed minimum rate, in bytes per second, at which the receiver verifies body digests. Extends
+/// the response timeout beyond [`STALL_TIMEOUT`].
 const VERIFY_BYTES_PER_SECOND: u64 = 32_000_000;
 
-/// How often it is looked at whether anything moves.
+/// Interval between progress checks.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long connecting may take.
+/// Connect timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Chunks ahead of the HTTP/2 window.
 const CHUNKS_AHEAD: usize = 2;
 
-/// Sends one snapshot and reports.
+/// Sends one snapshot and reports the outcome to Raft.
 pub(super) async fn send(hub: Snapshots, mut report: SendGuard, message: Message) {
     let started = Instant::now();
     let (group, node, id) = (report.group, node_of(report.to), report.id);
@@ -143,14 +144,14 @@ async fn stream(
     if refusal.is_empty() {
         return Ok(());
     }
-    // What went wrong here explains what went wrong there.
+    // Prefer a local error, since it is the cause of the remote one.
     match producing.await {
         Ok(Err(ProducerError::Local(error))) => Err(error),
         _ => Err(refusal),
     }
 }
 
-/// How long nothing may move.
+/// Returns how long the transfer may go without progress.
 fn stall_timeout(all_is_sent: bool, sent: &AtomicU64) -> Duration {
     match all_is_sent {
         true => {
@@ -161,11 +162,11 @@ fn stall_timeout(all_is_sent: bool, sent: &AtomicU64) -> Duration {
     }
 }
 
-/// Why rows and bodies stopped.
+/// Why the snapshot producer stopped.
 enum ProducerError {
-    /// Something failed on this side.
+    /// A local failure.
     Local(String),
-    /// The other side takes no more, and says why.
+    /// The receiver closed the stream. Its response has the reason.
     There,
 }
 
@@ -175,7 +176,7 @@ impl From<StoreError> for ProducerError {
     }
 }
 
-/// Reads and encodes, in a thread.
+/// Reads and encodes a snapshot on a blocking thread.
 struct Producer {
     to: mpsc::Sender<v1::SnapshotChunk>,
     group: u32,
@@ -183,11 +184,11 @@ struct Producer {
     reader: LogReader,
     helper: Helper,
     sent: Arc<AtomicU64>,
-    /// For the throttle.
+    /// Start time, for throttling.
     started: Instant,
     bytes_sent: u64,
     encoder: Encoder,
-    /// Chunks so far.
+    /// Number of chunks sent so far.
     chunks_sent: Arc<AtomicU64>,
 }
 
@@ -209,8 +210,9 @@ impl Producer {
         self.send(last)
     }
 
-    /// What this disk does not give back comes from another replica, and is mended: else no replica could ever be filled
-    /// from here. No segment of it is recycled while it is pinned, so one that is not there is damage as well.
+    /// Reads a body. An unreadable body is fetched from another replica and repaired; otherwise
+    /// this node could never seed a replica. Pinned segments are not recycled, so a missing one
+    /// also counts as damage.
     fn data(&self, index: u64, location: Location) -> Result<Bytes, ProducerError> {
         let read = read_verified_body(&self.reader, location, self.group, index);
         let error = match read {

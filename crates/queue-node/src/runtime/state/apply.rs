@@ -1,4 +1,4 @@
-//! Applying committed entries in order, and telling whoever waited for them.
+//! Applies committed entries in order and responds to waiting requests.
 
 use std::time::Instant;
 
@@ -15,7 +15,7 @@ use super::{Shard, StateThread};
 use crate::event::RaftEvent;
 
 impl StateThread {
-    /// Applies entries in order, and tells whoever waited for them.
+    /// Applies entries in order and responds to waiting requests.
     pub(super) fn apply_committed(
         &mut self,
         group: u32,
@@ -54,7 +54,8 @@ impl StateThread {
                 return;
             };
             shard.tickets.extend(tickets);
-            // Once for all of them: reading the clock for each was a tenth of this thread's time.
+            // Read the clock once per batch. Reading it per entry costs a tenth of this thread's
+            // time.
             let now = Instant::now();
             let mut out = LeaderOutput::default();
             let first = shard.rows.applied().0 + 1;
@@ -62,7 +63,8 @@ impl StateThread {
             for entry in entries {
                 self.apply(group, &mut shard, &entry, now, &mut events, &mut out);
             }
-            // Events that were derived from unreadable rows may be wrong; the entries are applied again after the restart.
+            // Events that were derived from unreadable rows may be wrong; the entries are applied
+            // again after the restart.
             if shard.rows.error().is_none() {
                 events.finish(&self.history, first..=shard.rows.applied().0);
             }
@@ -82,8 +84,8 @@ impl StateThread {
         events: &mut EventBatch,
         out: &mut LeaderOutput,
     ) {
-        // An entry that could not be read or understood stopped this node: what follows it must not be applied, and
-        // nothing is flushed any more.
+        // After an unreadable or undecodable entry stops the node, later entries must not be
+        // applied and nothing is flushed.
         if entry.index <= shard.rows.applied().0 || self.health.stopped().is_some() {
             return;
         }
@@ -136,11 +138,12 @@ impl StateThread {
         if let Some(next) = digested {
             leader.digested(&next, now);
         }
-        // Not with the last of many entries: each answer leaves as its entry is applied.
+        // Respond as each entry is applied, not at the end of the batch.
         self.replies.deliver(out);
     }
 
-    /// Digests rows when the entry wants it, tells the other replicas, and compares; where the next digest begins.
+    /// Computes, publishes and compares a row digest if the entry requests one. Returns the start
+    /// key of the next digest.
     fn digest(
         &mut self,
         group: u32,
@@ -168,7 +171,8 @@ impl StateThread {
         Some(found.next)
     }
 
-    /// The command of an entry: as handed over, or read from the log when the cache has let it go (after a restart).
+    /// Returns an entry's encoded command, reading it from the log if it is not cached (after a
+    /// restart).
     pub(super) fn read_command(&self, group: u32, entry: &Committed) -> Bytes {
         if let Some(context) = &entry.context {
             return context.clone();
@@ -195,7 +199,8 @@ impl StateThread {
     }
 }
 
-/// Which bodies live in which segment: local to this replica, so it is not the state machine's business.
+/// Tracks which bodies are live in which segment. This is local to the replica, so it is outside
+/// the state machine.
 pub fn track_body_locations(
     rows: &mut GroupState,
     index: u64,

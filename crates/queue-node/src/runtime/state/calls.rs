@@ -1,4 +1,4 @@
-//! What clients ask of the shards that this node leads: append, lease, settle, look.
+//! Handles client requests to the shards that this node leads: append, lease, settle and queries.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -142,7 +142,8 @@ impl StateThread {
         }
     }
 
-    /// A header block was read. Where no leader is left to go on, nobody knows what came of the request behind it.
+    /// Resumes a decision after its message header was read. If leadership was lost, the request's
+    /// outcome is unknown.
     pub(super) fn header_read(&mut self, pending: PendingHeaderRead, header: &Bytes) {
         let group = pending.group(self.shard_count);
         if self.shards.get(&group).is_none_or(|s| s.leader.is_none()) {
@@ -156,7 +157,8 @@ impl StateThread {
         });
     }
 
-    /// One turn of a shard's leader, when there is one, and what it wants done; false: there is none.
+    /// Runs `f` on a shard's leader and dispatches its output. Returns `false` if this node is not
+    /// the leader.
     pub(super) fn with_leader(
         &mut self,
         group: u32,

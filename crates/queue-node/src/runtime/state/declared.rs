@@ -1,5 +1,5 @@
-//! What is declared for all leaders of this node: retry times, and what people are told. Until a node that begins knows them, its
-//! leaders wait.
+//! Config shared by all leaders on this node: retry policy and DSN settings. At startup, leaders
+//! wait until it arrives.
 
 use std::time::{Duration, Instant};
 
@@ -7,20 +7,21 @@ use leader::{LeaderContext, LeaderOutput};
 
 use super::StateThread;
 
-/// A node that begins leads without what is declared after this time: who declares nothing, or cannot be reached, must not stop the
-/// mail, and clients ask again for longer than this.
+/// How long leaders wait for config at startup. A missing or unreachable config source must not
+/// stop mail. Clients retry for longer than this.
 const CONFIG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The leaders of a node that begins wait for what is declared.
+/// Tracks the startup wait for config.
 #[derive(Debug, Default)]
 pub struct ConfigWait {
-    /// Until then; `None`: the node has led nothing yet. After a power failure the others may come minutes later, and nobody could
-    /// tell it anything before.
+    /// The deadline, or `None` until the node first leads. After a power failure the other nodes
+    /// may start minutes later, and no config can arrive before then.
     until: Option<Instant>,
 }
 
 impl ConfigWait {
-    /// It was `has_config`, or has waited for long enough since it first `leads`.
+    /// Returns whether the config has arrived, or the timeout has elapsed since the node first
+    /// became a leader.
     fn is_over(&mut self, has_config: bool, leads: bool, now: Instant) -> bool {
         if leads {
             self.until.get_or_insert(now + CONFIG_WAIT_TIMEOUT);
@@ -30,9 +31,9 @@ impl ConfigWait {
 }
 
 impl StateThread {
-    /// Takes over what is declared; it counts for what is decided from now on.
+    /// Applies config changes. They affect future decisions only.
     pub(super) fn apply_config_changes(&mut self) {
-        // Looked at first: whoever tells it has told the retry times before.
+        // Check the DSN settings first: the sender publishes the retry policy before them.
         let has_config = self.config_wait.is_some() && self.report_settings.borrow().is_some();
         self.update_retry_policy();
         self.update_report_settings();
@@ -47,7 +48,7 @@ impl StateThread {
     }
 
     fn update_retry_policy(&mut self) {
-        // Nobody tells any more: what was told stays.
+        // If the sender is gone, keep the last value.
         if !self.retry.has_changed().unwrap_or(false) {
             return;
         }
@@ -73,7 +74,7 @@ impl StateThread {
         leaders.for_each(|leader| leader.set_report_settings(report_settings.clone()));
     }
 
-    /// Those that waited for what is declared.
+    /// Starts the leaders that were waiting for config.
     fn start_waiting_leaders(&mut self) {
         let mut outs = Vec::new();
         for (group, shard) in &mut self.shards {
@@ -102,7 +103,8 @@ impl StateThread {
 mod tests {
     use super::*;
 
-    /// The time was over before the other nodes came, and the first mail was taken by times that nobody declared.
+    /// The timeout must not expire before the other nodes start, or the first mail would use the
+    /// default retry policy.
     #[test]
     fn config_wait_starts_when_node_first_leads() {
         let (mut untold, begun) = (ConfigWait::default(), Instant::now());
@@ -110,7 +112,7 @@ mod tests {
         assert!(!untold.is_over(false, false, late));
         assert!(!untold.is_over(false, true, late));
         assert!(untold.is_over(true, true, late));
-        // Who leads no more and leads again does not begin to wait anew.
+        // Regaining leadership does not restart the wait.
         assert!(!untold.is_over(false, false, late + CONFIG_WAIT_TIMEOUT / 2));
         assert!(untold.is_over(false, true, late + CONFIG_WAIT_TIMEOUT));
     }

@@ -1,4 +1,4 @@
-//! The flush of applied rows to the metadata store, and what the log may let go by it.
+//! Flushes applied rows to the metadata store, which allows the log to be truncated.
 
 use std::time::Instant;
 
@@ -21,12 +21,12 @@ impl StateThread {
             return;
         }
         self.next_flush = now + FLUSH_INTERVAL;
-        // A group that is left out keeps the pins of all: whose they are is not known.
+        // Pins are not tracked per group, so keep them all if any group is excluded from the flush.
         if self.installing.is_empty() {
             self.moved.freeze();
         }
         let Some(flush) = self.freeze() else {
-            // Nothing changed since, but a follower may have caught up: the log may end later by now.
+            // Nothing to flush, but a follower may have caught up, allowing further truncation.
             return self.publish_durable_state();
         };
         self.flushing = true;
@@ -38,7 +38,7 @@ impl StateThread {
             let _ = state.send(StateEvent::Flushed(flush.run()));
         });
         if let Err(error) = spawned {
-            // The frozen rows went with it: recovery replays them.
+            // The frozen rows were dropped with the closure. Recovery replays them.
             self.health
                 .reopen(&format!("no thread for the flush of the metadata: {error}"));
             self.mailboxes.raft.send(RaftEvent::Stop);
@@ -46,7 +46,7 @@ impl StateThread {
     }
 
     pub(super) fn freeze(&mut self) -> Option<replica::state::Flush> {
-        // A group whose rows are being replaced has nothing more to say.
+        // Skip groups whose rows are being replaced by a snapshot.
         let installing = &self.installing;
         let shards = self.shards.values_mut().map(|s| &mut s.rows);
         let control = self.control.as_mut().map(|control| control.rows());
@@ -60,10 +60,10 @@ impl StateThread {
         Some(flush)
     }
 
-    /// What the log may let go, by the last flush that is durable.
+    /// Tells the log and Raft threads what can be released after the last durable flush.
     pub(super) fn publish_durable_state(&mut self) {
-        // First what lives, then what may be truncated: the log thread releases a segment by both, and what was
-        // truncated by this flush must not meet what lived at the flush before.
+        // Send live segments before truncation points. The log thread uses both to release a
+        // segment, and must not combine this flush's truncation with the previous flush's live set.
         let (live, applied) = (self.store.segments_live(), self.store.all_applied());
         let _ = self.log.send(LogEvent::Durable {
             live: live.clone(),
@@ -107,8 +107,8 @@ impl StateThread {
         }
     }
 
-    /// The store refuses writes after a failed one. For want of space the replica node closes, and opens again in 5 s; else it
-    /// stops for good. `false`: for good.
+    /// Handles a failed store write, after which the store rejects all writes. If the disk is full,
+    /// the node closes and reopens in 5 s. Otherwise it stops permanently and `false` is returned.
     pub(super) fn store_failed(&self, what: &str, error: &StoreError) -> bool {
         let reopens = stop_or_reopen(&self.health, what, error);
         self.mailboxes.raft.send(RaftEvent::Stop);
@@ -149,7 +149,7 @@ fn stop_or_reopen(health: &Health, what: &str, error: &StoreError) -> bool {
 mod tests {
     use super::*;
 
-    /// A full disk stopped a node for good when it was given a replica, or gave one up.
+    /// A full disk while adding or removing a replica must not stop the node permanently.
     #[test]
     fn store_reopens_after_no_space_but_not_after_fatal_error() {
         let (full, failed) = (Health::new(), Health::new());

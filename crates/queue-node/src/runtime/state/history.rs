@@ -1,4 +1,4 @@
-//! The events of a batch of entries, on their way from `apply` to the history.
+//! Collects the events of a batch of applied entries for the history.
 
 use std::ops::RangeInclusive;
 
@@ -8,13 +8,14 @@ use leader::ClockOffset;
 use queue::{Command, Effect, LogEntry, Timestamp};
 use replica::state::GroupState;
 
-/// A message is accepted within this time after its id is drawn, unless its upload is very slow.
+/// Expected maximum time from generating a message ID to acceptance, barring a very slow upload.
 const ACCEPTED_WITHIN_MS: u64 = 60 * 60 * 1000;
 
 pub(super) struct EventBatch {
     shard: u32,
     leads: bool,
-    /// The history is on. This is read once, so that a batch has all its events or is not recorded.
+    /// Whether the history is enabled. Read once, so that a batch is recorded completely or not at
+    /// all.
     history_enabled: bool,
     events: Vec<Event>,
 }
@@ -68,12 +69,12 @@ fn convert_to_wall_time(event: &mut Event, offset: ClockOffset) {
     let wall = |ms| offset.to_wall(Timestamp(ms));
     event.time_ms = wall(event.time_ms);
     match &mut event.detail {
-        // Its time of acceptance comes from a delivery node, in wall time.
+        // The acceptance time comes from a delivery node and is already wall time.
         Detail::Feedback(_) => return,
         Detail::Attempt(attempt) => attempt.retry_ms = wall(attempt.retry_ms),
         _ => {}
     }
-    // The offset may have been another when the message was accepted. Its id is in wall time.
+    // The clock offset may have changed since acceptance. The message ID's timestamp is wall time.
     let id_time_ms = event.message.timestamp_ms();
     event.accepted_ms = wall(event.accepted_ms);
     if event.accepted_ms.abs_diff(id_time_ms) > ACCEPTED_WITHIN_MS {
@@ -97,7 +98,7 @@ mod tests {
     fn events_are_dated_in_wall_time() {
         const T: u64 = 1_760_000_000_000;
         const GAP: u64 = 30 * 86_400_000;
-        // One message from before a gap that did not count, and one from after it.
+        // One message from before a gap that cluster time skipped, and one from after it.
         for (id_time_ms, accepted_ms) in [(T, T), (T + GAP, T + GAP + 5)] {
             let mut event = Event {
                 message: mail::Ulid::from_parts(id_time_ms, 1),

@@ -1,4 +1,5 @@
-//! The shards' leaders on this node: they come with a term, run after each burst of events, and end with it.
+//! Lifecycle of the shard leaders on this node. A leader lives for one term and runs after each
+//! batch of events.
 
 use std::time::Instant;
 
@@ -61,7 +62,8 @@ impl StateThread {
         self.dispatch_output(group, out);
     }
 
-    /// This node's leader of a group, if there is one, is none any more: whoever waits for it asks the next one.
+    /// Stops this node's leader of a group, if any, and redirects waiting clients to the next
+    /// leader.
     pub(super) fn end_leader(&mut self, group: u32) {
         let Some(shard) = self.shards.get_mut(&group) else {
             return;
@@ -126,7 +128,7 @@ impl StateThread {
         }
     }
 
-    /// Brings what a leader gave out to where it goes.
+    /// Dispatches a leader's output: responses, proposals and header reads.
     pub(super) fn dispatch_output(&mut self, group: u32, mut out: LeaderOutput) {
         self.replies.deliver(&mut out);
         if !out.proposals.is_empty() {

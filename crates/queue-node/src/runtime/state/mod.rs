@@ -1,7 +1,9 @@
-//! The state thread: applies committed entries, decides for the shards that this node leads, flushes the state.
+//! The state thread: applies committed entries, decides for the shards that this node leads,
+//! flushes the state.
 //!
-//! Deciding and applying share a thread on purpose: a decision reads applied rows, and so needs no lock and sees no
-//! half of an entry. Raft and the disk have threads of their own and never wait for this one.
+//! Deciding and applying share a thread on purpose: a decision reads applied rows, and so needs no
+//! lock and sees no half of an entry. Raft and the disk have threads of their own and never wait
+//! for this one.
 
 mod apply;
 mod calls;
@@ -38,18 +40,18 @@ use replica::state::{GroupState, Store};
 use replica::storage::CacheBudget;
 use wal::LogReader;
 
-/// Events taken from the mailbox before leaders run: what one burst brings shares entries.
+/// Maximum events handled before leaders run. Requests in one batch share log entries.
 const MAX_EVENTS_PER_BATCH: usize = 4096;
 
-/// The state is flushed this often, or when it holds [`FLUSH_BYTES`]: what a restart replays at most, and how long a
-/// message must live before its rows reach the metadata store.
+/// Flush interval. The state is also flushed on reaching [`FLUSH_BYTES`]. This bounds replay after
+/// a restart, and shorter-lived messages never reach the metadata store.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// See [`FLUSH_INTERVAL`]; octets, estimated.
+/// Estimated unflushed bytes that trigger a flush. See [`FLUSH_INTERVAL`].
 const FLUSH_BYTES: usize = 64 << 20;
 
-/// Octets of bodies of young messages, for handouts and reports. They are the very octets that the Raft entry cache
-/// holds, as far as it still does.
+/// Size of the cache of recent bodies, used for lease handouts and DSNs. Shares its buffers with
+/// the Raft entry cache while that still holds them.
 const BODY_CACHE_BYTES: usize = 48 << 20;
 
 /// How often cluster time is published to clients.
@@ -65,12 +67,12 @@ pub struct Shard {
     pub record_feed: records::RecordFeed,
     /// Tickets whose entries are committed and not yet applied, by index.
     pub tickets: BTreeMap<u64, Ticket>,
-    /// Changes of membership that came with an entry not yet applied.
+    /// Membership changes waiting for their entry to be applied, by index.
     pub conf: BTreeMap<u64, Membership>,
 }
 
 impl Shard {
-    /// A shard as its rows were recovered.
+    /// Creates a shard from recovered rows.
     pub fn new(rows: GroupState) -> Shard {
         Shard {
             rows,
@@ -82,7 +84,7 @@ impl Shard {
     }
 }
 
-/// What the state thread holds.
+/// All data owned by the state thread.
 pub struct StateThread {
     pub store: Store,
     pub history: Arc<history_service::History>,
@@ -90,20 +92,21 @@ pub struct StateThread {
     /// Present while this node has a replica of the control group.
     pub control: Option<Control>,
     pub control_settings: ControlSettings,
-    /// Changes of the control group's members that came with an entry not yet applied.
+    /// Control group membership changes waiting for their entry to be applied.
     pub control_conf: BTreeMap<u64, Membership>,
-    /// The version of the placement that a replica was made for, by what the log calls it.
+    /// The placement version at which each replica was created, by log group ID.
     pub placement_versions: BTreeMap<u32, u64>,
     /// See [`replica::node::Limits::silent_ticks`].
     pub silent_ticks: u64,
-    /// Groups whose replica is on its way out.
+    /// Groups whose replica is being removed.
     pub leaving: BTreeSet<u32>,
-    /// Replicas that this node had, by what the log calls them: they must not come back.
+    /// Log group IDs of removed replicas, which must never be recreated.
     pub removed_replicas: BTreeSet<u32>,
-    /// Those of them whose rows are still to be removed.
+    /// Removed replicas whose rows have yet to be deleted.
     pub to_sweep: BTreeSet<u32>,
     pub sweeping: bool,
-    /// Rows that snapshots left behind are being removed; and there are more since.
+    /// Whether rows replaced by snapshots are being deleted. `to_clean` is set if another pass is
+    /// needed.
     pub cleaning: bool,
     pub to_clean: bool,
     pub budget: Arc<CacheBudget>,
@@ -119,37 +122,39 @@ pub struct StateThread {
     pub directory: Directory,
     pub health: super::Health,
     pub policy: Policy,
-    /// What of it changes.
+    /// Updates to the retry policy.
     pub retry: watch::Receiver<queue::retry::Policy>,
-    /// The same.
+    /// Updates to the DSN settings.
     pub report_settings: watch::Receiver<Option<Arc<ReportSettings>>>,
-    /// Leaders wait for it; `None`: it came, or was waited for.
+    /// Set while leaders wait for the initial config. `None` once it has arrived or timed out.
     pub config_wait: Option<declared::ConfigWait>,
     pub seed: u64,
-    /// Versions of the state machine that this program says it knows.
+    /// The highest state machine version that this binary advertises.
     pub supported_version: u32,
     pub tickets: Arc<AtomicU64>,
     pub snapshots: super::Snapshots,
     pub helpers: super::Helpers,
-    /// Groups whose rows are being replaced by a snapshot; with it until that has begun.
+    /// Groups whose rows are being replaced by a snapshot. Holds the snapshot until the install
+    /// starts.
     pub installing: BTreeMap<u32, Option<replica::node::SnapshotMeta>>,
-    /// Replicas that are gone for Raft while a snapshot is still being written into them: by group, the peer id.
+    /// Replicas removed from Raft while a snapshot install is still running. Maps group to peer ID.
     pub removed_during_install: BTreeMap<u32, u64>,
     pub flushing: bool,
-    /// The collector's moves.
+    /// Body relocations by the collector that are not yet durable.
     pub moved: moved::PendingRelocations,
     pub next_flush: Instant,
     pub next_publish: Instant,
-    /// Pins of bodies that were mended since the last freeze, and before it.
+    /// Segment pins of bodies repaired since the last freeze. `flushing_repair_pins` has the
+    /// earlier ones.
     pub repair_pins: Vec<u64>,
     pub flushing_repair_pins: Vec<u64>,
 }
 
 impl StateThread {
-    /// A state thread over what was recovered.
+    /// Creates the state thread from recovered state.
     ///
     /// # Errors
-    /// [`Error::Recovered`]: the control group's row is damaged.
+    /// [`Error::Recovered`]: the control group's row is corrupt.
     #[expect(
         clippy::too_many_arguments,
         reason = "the parts of a node meet here, once"
@@ -181,7 +186,8 @@ impl StateThread {
         }
         for (group, rows) in &state.shards {
             check_version(*group, rows, config.state_machine)?;
-            // After a restart, clients must not take the cluster for one without suppressions until the control group has a leader.
+            // After a restart, clients must see that suppressions are supported even before the
+            // control group has a leader.
             directory.set_allowed_version(queue::Rows::shard(rows).version_in_force());
         }
         let now = Instant::now();
@@ -262,7 +268,7 @@ impl StateThread {
             }
             self.apply_config_changes();
             self.run_leaders();
-            // The proposals of all leaders at once: they share one write.
+            // Submit all leaders' proposals together so that they share one write.
             self.mailboxes.raft.work();
             self.flush_if_due();
             self.sweep_if_due();
@@ -288,7 +294,7 @@ impl StateThread {
         wake
     }
 
-    /// Takes an event; `false` ends the thread.
+    /// Handles an event. Returns `false` to stop the thread.
     fn handle_event(&mut self, event: StateEvent) -> bool {
         match event {
             StateEvent::Committed {
@@ -371,7 +377,8 @@ impl StateThread {
                 to,
                 pin,
             } => {
-                // A body that was settled or collected meanwhile needs none of it; its pin goes with the next flush too.
+                // A no-op if the body was settled or collected meanwhile. The pin is released with
+                // the next flush either way.
                 self.move_row(replica, index, from, to);
                 self.repair_pins.push(pin);
             }
@@ -383,7 +390,7 @@ impl StateThread {
     }
 }
 
-/// Whether this program knows the version of the state machine that a group has come to.
+/// Checks that this binary supports the group's state machine version.
 fn check_version(group: u32, rows: &GroupState, supported_version: u32) -> Result<(), Error> {
     let in_force = queue::Rows::shard(rows).version_in_force();
     match in_force <= supported_version {
@@ -395,7 +402,7 @@ fn check_version(group: u32, rows: &GroupState, supported_version: u32) -> Resul
     }
 }
 
-/// How long this machine has slept since it was started, ms.
+/// Returns the milliseconds this machine has been suspended since boot.
 #[cfg(target_os = "linux")]
 fn slept_ms() -> u64 {
     use rustix::time::{ClockId, clock_gettime};

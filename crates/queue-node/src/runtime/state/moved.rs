@@ -1,5 +1,6 @@
-//! Bodies that the collector copied: their rows are moved here, where entries are applied, and nowhere else. So a settle
-//! between copy and move wins: the row is gone, and the copy is garbage.
+//! Updates the locations of bodies copied by the collector. This happens only on the thread that
+//! applies entries, so a settle between copy and update wins: the row is gone and the copy is
+//! garbage.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc::Sender;
@@ -13,20 +14,21 @@ use wal::Location;
 use super::StateThread;
 use crate::event::LogEvent;
 
-/// Moves on their way to be durable.
+/// Body relocations that are not yet durable.
 pub struct PendingRelocations {
     collect: Sender<CollectEvent>,
-    /// Pins of moves since the last freeze.
+    /// Segment pins of relocations since the last freeze.
     waiting: Vec<u64>,
-    /// The same, of moves in the flush under way.
+    /// Segment pins of relocations in the current flush.
     flushing: Vec<u64>,
-    /// Number of the last moves since the start, in the flush under way, and durable.
+    /// Sequence number of the latest relocation batch. `frozen` is the latest one included in a
+    /// flush.
     last: u64,
     frozen: u64,
 }
 
 impl PendingRelocations {
-    /// None yet.
+    /// Creates an empty tracker.
     pub fn new(collect: Sender<CollectEvent>) -> PendingRelocations {
         PendingRelocations {
             collect,
@@ -37,15 +39,18 @@ impl PendingRelocations {
         }
     }
 
-    /// A flush begins: what was moved is in it. Not while a group is left out of flushes, because a snapshot replaces its
-    /// rows: its moves would count as durable, and were the snapshot not installed after all, a later flush would name
-    /// copies that nothing pins any more.
+    /// Assigns pending relocations to the flush that is starting.
+    ///
+    /// Must not be called while a snapshot install excludes a group from flushes. Its relocations
+    /// would count as durable, and if the install failed, a later flush would reference unpinned
+    /// copies.
     pub(super) fn freeze(&mut self) {
         self.flushing.append(&mut self.waiting);
         self.frozen = self.last;
     }
 
-    /// It is durable. The log thread has heard what lives by it, so the pins may go.
+    /// Releases the pins after a durable flush. The log thread must already have received the new
+    /// live set.
     pub(super) fn durable(&mut self, log: &Sender<LogEvent>, live: BTreeMap<u64, SegmentLiveData>) {
         if !self.flushing.is_empty() {
             let _ = log.send(LogEvent::Unpin(std::mem::take(&mut self.flushing)));
@@ -67,9 +72,9 @@ impl StateThread {
         }
     }
 
-    /// A body that was settled or moved meanwhile needs none of it. Nor does one of a replica that is gone, or of a group
-    /// whose rows are being replaced: they are not flushed, and the snapshot brings its own copy. The pin goes with the next
-    /// flush of everything either way.
+    /// Updates a body's location. Does nothing if the body was settled or moved meanwhile, the
+    /// replica was removed, or a snapshot (which has its own copy) is replacing the group's rows.
+    /// The pin is released with the next full flush either way.
     pub(super) fn move_row(&mut self, replica: u32, index: u64, from: Location, to: Location) {
         let group = group_of(replica);
         if self.installing.contains_key(&group) || self.replica(group) != Some(replica) {

@@ -1,4 +1,4 @@
-//! Replicas that this node is given and that it gives up, as the control group orders.
+//! Creates and removes this node's replicas as directed by the control group.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +17,8 @@ use crate::config::Error;
 use crate::event::{LogEvent, MembersCall, PutCall, RaftEvent, StateEvent};
 
 impl StateThread {
-    /// Takes what the control group's leader says of all groups. It comes again and again, so nothing is remembered of it
-    /// but what it makes.
+    /// Applies the control group leader's placement orders. They are resent periodically, so they
+    /// are not stored.
     pub(super) fn apply_orders(&mut self, orders: Vec<GroupOrder>) {
         let own = self.directory.own();
         let mut plans = Vec::new();
@@ -40,7 +40,7 @@ impl StateThread {
         self.mailboxes.raft.put(RaftEvent::Plans(plans));
     }
 
-    /// What the log and the metadata call this node's replica of a group.
+    /// Returns the log group ID of this node's replica of a group.
     pub(super) fn replica(&self, group: u32) -> Option<u32> {
         match group {
             queue::control::CONTROL_GROUP => Some(self.control.as_ref()?.replica()),
@@ -80,8 +80,8 @@ impl StateThread {
         }
     }
 
-    /// An empty replica. What it begins with is what its group's log began with, in case that it gets the log from there; a
-    /// snapshot brings the members of its own moment.
+    /// Creates an empty replica with the group's initial membership, in case it replays the log
+    /// from the start. A snapshot carries its own membership.
     fn create_empty_replica(
         &mut self,
         group: u32,
@@ -119,7 +119,7 @@ impl StateThread {
         }
     }
 
-    /// A leader counts on a replica that was to go.
+    /// Cancels the removal of a replica that a leader still depends on.
     pub(super) fn cancel_removal(&mut self, group: u32) {
         self.leaving.remove(&group);
         tracing::debug!(
@@ -128,14 +128,16 @@ impl StateThread {
         );
     }
 
-    /// The Raft thread has let a replica go: nothing of it comes any more, and nothing of it may come back.
+    /// Finishes removing a replica after the Raft thread has dropped it. It produces no more events
+    /// and must never be recreated.
     pub(super) fn finish_removal(&mut self, group: u32, peer: u64) {
         if self.local_peer_id(group) != Some(peer) {
             self.leaving.remove(&group);
             return;
         }
         match self.installing.remove(&group) {
-            // A helper writes into it: it goes when that has ended, and until then none takes its place.
+            // A snapshot install is running. Finish the removal when it ends, and create no
+            // replacement until then.
             Some(None) => {
                 self.installing.insert(group, None);
                 self.removed_during_install.insert(group, peer);
@@ -171,7 +173,8 @@ impl StateThread {
         let _ = self.log.send(LogEvent::ReplicaRemoved(replica));
     }
 
-    /// Removes the rows of replicas that are gone, on a helper thread, and not while a flush or a snapshot may still write some.
+    /// Deletes the rows of removed replicas on a helper thread, unless a flush or snapshot install
+    /// may still write them.
     pub(super) fn sweep_if_due(&mut self) {
         if self.flushing
             || self.sweeping

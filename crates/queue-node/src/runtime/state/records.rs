@@ -1,4 +1,5 @@
-//! The state thread's part of the Records service. Pages are only prepared here; the service reads them.
+//! The state thread's part of the Records service. Pages are only prepared here; the service reads
+//! them.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -11,7 +12,8 @@ use super::StateThread;
 use super::replies::Reply;
 use crate::event::{RecordClock, RecordsCall, RecordsChanged};
 
-/// Entries that a watcher may fall behind before its watch ends. It bounds the memory that a stalled one holds.
+/// Entries that a watcher may fall behind before its watch ends. It bounds the memory that a
+/// stalled one holds.
 const WATCH_LAG_MAX: usize = 256;
 
 /// Sends a shard's changed keys to its watchers. Dropping it ends their watches.
@@ -19,7 +21,7 @@ const WATCH_LAG_MAX: usize = 256;
 pub struct RecordFeed(Option<broadcast::Sender<RecordsChanged>>);
 
 impl RecordFeed {
-    /// Passes on what the entry at `index` changed.
+    /// Publishes the changes made by the entry at `index`.
     pub fn publish(&self, index: u64, effects: &[Effect]) {
         let Some(feed) = &self.0 else { return };
         for effect in effects {
@@ -67,7 +69,7 @@ impl StateThread {
                     clock.present(key, &record)
                 });
                 let found = found.collect();
-                // A row that could not be read must not pass for an absent one.
+                // An unreadable row must not be reported as absent.
                 if shard.rows.error().is_none() {
                     let _ = reply.send(found);
                 }

@@ -1,5 +1,5 @@
-//! Who waits for an answer of this node's leaders. They know a request by its number and a Lease stream by its own; here are the
-//! channels and permits behind the numbers.
+//! Reply channels for pending requests. Leaders identify requests and lease streams by ID; this
+//! module maps the IDs to channels and permits.
 
 use std::collections::HashMap;
 
@@ -10,7 +10,7 @@ use tokio::sync::{mpsc::UnboundedSender, oneshot};
 
 use crate::event::{AppendReply, SettleReply};
 
-/// Where one answer goes.
+/// The reply channel of one request.
 pub enum Reply {
     Append(AppendReply),
     Settle(SettleReply),
@@ -18,7 +18,7 @@ pub enum Reply {
     Records(oneshot::Sender<v1::WriteRecordsResponse>),
 }
 
-/// All that wait. What is dropped unanswered tells its client so itself.
+/// All pending requests and lease streams. Dropping an unanswered reply notifies its client.
 #[derive(Default)]
 pub struct Replies {
     last: RequestId,
@@ -27,29 +27,29 @@ pub struct Replies {
 }
 
 impl Replies {
-    /// A request that a leader is asked; its number.
+    /// Registers a request and returns its ID.
     pub fn add(&mut self, reply: Reply) -> RequestId {
         self.last += 1;
         self.waiting.insert(self.last, reply);
         self.last
     }
 
-    /// Nobody will decide on a request any more: its fate is unknown.
+    /// Drops a request that will not be answered. Its outcome is unknown.
     pub fn forget(&mut self, request: RequestId) {
         self.waiting.remove(&request);
     }
 
-    /// A Lease stream stands.
+    /// Registers a lease stream.
     pub fn connected(&mut self, stream: StreamId, to: UnboundedSender<Outgoing>) {
         self.streams.insert(stream, to);
     }
 
-    /// A Lease stream is gone.
+    /// Removes a lease stream.
     pub fn disconnected(&mut self, stream: StreamId) {
         self.streams.remove(&stream);
     }
 
-    /// Sends the answers and events that a leader gave out. Whoever has gone away asks again.
+    /// Sends a leader's responses and events. Disconnected clients will retry.
     pub fn deliver(&mut self, out: &mut LeaderOutput) {
         for (request, answer) in out.answers.drain(..) {
             match (self.waiting.remove(&request), answer) {
@@ -73,7 +73,7 @@ impl Replies {
         }
     }
 
-    /// The replies to proposals that are answered at commit, for the Raft thread.
+    /// Removes and returns the replies that the Raft thread sends at commit.
     pub fn at_commit(&mut self, requests: Vec<(Ticket, RequestId)>) -> Vec<(Ticket, AppendReply)> {
         let replies = requests.into_iter().filter_map(|(ticket, request)| {
             match self.waiting.remove(&request)? {

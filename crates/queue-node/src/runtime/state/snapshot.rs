@@ -1,4 +1,4 @@
-//! The state thread's part in snapshots: it gives out what is durable, and changes to rows that were installed.
+//! Snapshot handling on the state thread: exports durable state and switches to installed rows.
 
 use replica::node::{Membership, SnapshotInput, SnapshotMeta};
 use replica::state::{Cleaner, CompletedImport, GroupState, StoreError};
@@ -29,8 +29,8 @@ impl StateThread {
         }
     }
 
-    /// What the last flush made durable reaches as far as the log was truncated, so it is always recent enough; only a
-    /// member that is younger than it must wait for the next flush.
+    /// Creates a snapshot from the last durable flush. The log is never truncated past that flush,
+    /// so it is always recent enough. A member added since then must wait for the next flush.
     fn make_snapshot(&mut self, group: u32, to: u64) -> Result<Option<SnapshotMeta>, StoreError> {
         if !self.snapshots.can_create() {
             return Ok(None);
@@ -57,8 +57,8 @@ impl StateThread {
         Ok(Some(made))
     }
 
-    /// A flush under way would write the old rows over the new ones: installs begin between flushes, and their groups are
-    /// not flushed until they end.
+    /// Starts pending installs. A running flush would overwrite the new rows, so installs start
+    /// between flushes and their groups are not flushed until they finish.
     pub(super) fn begin_installs(&mut self) {
         if self.flushing || self.health.stopped().is_some() {
             return;
@@ -97,7 +97,7 @@ impl StateThread {
         self.installing.remove(&group);
         if let Some(peer) = self.removed_during_install.remove(&group) {
             if let Ok(switched) = outcome {
-                // Its rows are to be found when they are removed.
+                // Register the installed rows so that the removal finds them.
                 self.store.finish_import(switched);
             }
             self.snapshots.discard(group, made.id);
@@ -113,7 +113,8 @@ impl StateThread {
             }
             Err(InstallError::Ends) => return,
             Err(InstallError::Store(error)) => Err(error),
-            // Raft's memory has the snapshot already, the disk has the old state: a start goes on from that.
+            // Raft has the snapshot in memory but the disk has the old state. Reopen to continue
+            // from the disk state.
             Err(other) => return self.reopen(&format!("group {group}: {other}")),
         };
         match replaced {
@@ -125,7 +126,7 @@ impl StateThread {
         }
         tracing::info!(group, index = made.index, "a snapshot is installed");
         metrics::counter!("postroad_snapshots_total", "outcome" => "installed").increment(1);
-        // First what lives, then the end of the pins: in this order nothing new is ever recycled.
+        // Publish live segments before unpinning, so that new segments are never recycled.
         self.publish_durable_state();
         let _ = self.log.send(LogEvent::Unpin(vec![made.id]));
         self.snapshots.discard(group, made.id);
@@ -143,7 +144,8 @@ impl StateThread {
             self.history.host(group - 1, index);
             self.shards.insert(group, Shard::new(rows));
             if let Err(error) = known {
-                // The rows are durable: a program that knows the version goes on with them.
+                // The rows are durable, so a binary that supports the version can continue with
+                // them.
                 self.health.stop_permanently(&error.to_string());
                 self.mailboxes.raft.send(RaftEvent::Stop);
             }
@@ -167,8 +169,9 @@ impl StateThread {
         self.mailboxes.raft.send(RaftEvent::Stop);
     }
 
-    /// Removes the rows that snapshots left behind, in a thread that began while nothing was installed. One at a time: what one
-    /// has done is given out anew, and another that still has it on its list would take away what lives there by then.
+    /// Deletes rows replaced by snapshots, on a thread started while no install is running. Only
+    /// one cleaner may run at a time: cleaned slots are reused, and a second cleaner could delete
+    /// their new contents.
     pub(super) fn start_cleanup(&mut self) {
         self.to_clean = true;
         if !self.installing.is_empty() || self.cleaning {

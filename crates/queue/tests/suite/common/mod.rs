@@ -1,4 +1,4 @@
-//! What the tests of the state machine share: short ways to say a command, and what must hold after each entry.
+//! Shared helpers for the state machine tests: command builders and invariant checks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mail::{Destination, Digest, Ulid};
 use queue::*;
 
-/// Cluster time at which the tests begin: 2023, so that ULIDs have a time to lie around.
+/// Cluster time at which the tests start. In 2023, so that ULIDs can have earlier and later times.
 pub const START_MS: u64 = 1_700_000_000_000;
 
 pub fn ulid(time_ms: u64, n: u128) -> Ulid {
@@ -17,7 +17,7 @@ pub fn destination(name: &str) -> Destination {
     Destination::from_canonical(name)
 }
 
-/// A message with items of so many recipients each, all to `destinations` in turn.
+/// Builds a message with one item per (domain, recipient count) pair.
 pub fn message(id: Ulid, items: &[(&str, usize)]) -> MessageFacts {
     let item = |(n, (domain, recipients)): (usize, &(&str, usize))| ItemFacts {
         destination: destination(domain),
@@ -98,7 +98,7 @@ pub fn report(id: Ulid) -> Report {
     }
 }
 
-/// A shard, entry after entry.
+/// A test shard that applies entries one at a time.
 #[derive(Clone, Default)]
 pub struct TestShard {
     pub rows: MemoryRows,
@@ -142,7 +142,7 @@ impl TestShard {
         effects
     }
 
-    /// All that must hold between two entries.
+    /// Asserts all invariants that hold between entries.
     pub fn check(&mut self) {
         let rows = &mut self.rows;
         let all = usize::MAX;
@@ -201,7 +201,8 @@ impl TestShard {
                 !row.is_ended()
             });
             let (open, settled) = (open.count(), item.state == ItemState::Settled);
-            // Once it is reported, the row of an expired recipient does not show that it ended: its item's state does.
+            // Once it is reported, the row of an expired recipient does not show that it ended: its
+            // item's state does.
             let open = if settled { 0 } else { open };
             assert_eq!(open, item.recipients_left as usize, "{id:?}");
             assert_eq!(untold, item.unreported, "{id:?}");

@@ -1,4 +1,4 @@
-//! What the state machine should do, written a second time as simply as possible: no index rows, no counts, no bodies.
+//! A minimal reference model of the state machine, without index rows, counters or bodies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ pub struct ModelItem {
     pub lost: u32,
     pub mark: Option<AdminAction>,
     pub noticed: bool,
-    /// Recipients that failed, and whose sender was not told.
+    /// Failed recipients not yet reported to the sender.
     pub unreported: BTreeSet<u32>,
 }
 
@@ -50,17 +50,18 @@ pub struct Model {
     pub sessions: BTreeMap<u64, ((String, String), u64)>,
     version: u32,
     pub chunks: BTreeMap<Ulid, (u32, u64)>,
-    /// Ids whose every recipient met its fate, with the time until which they must be remembered.
+    /// IDs of finished messages, with the time until which each must be retained.
     pub finished: BTreeMap<Ulid, u64>,
-    /// What became of each recipient, once for all.
+    /// The final outcome of each recipient.
     pub fates: BTreeMap<(ItemId, u32), RecipientOutcome>,
     /// Every message that was created, with its recipients.
     pub created: BTreeMap<Ulid, Vec<(ItemId, u32)>>,
-    /// Ids that the state machine remembers of finished messages, before the entry: it may remember longer than it must.
+    /// Finished IDs that the real state machine retained before this entry. It may retain them
+    /// longer than required.
     pub remembered: BTreeSet<Ulid>,
-    /// Messages of which a failure turned out to be none.
+    /// Messages with a failure that a late success undid.
     pub undone: BTreeSet<Ulid>,
-    /// Messages of which a person dropped an item that only waited for its report.
+    /// Messages with an item that an admin dropped while it only awaited its DSN.
     pub reports_dropped: BTreeSet<Ulid>,
     /// Answers to the last Settle.
     pub outcomes: Vec<SettleOutcome>,
@@ -69,7 +70,7 @@ pub struct Model {
 }
 
 impl Model {
-    /// Whether the sender of an item's message hears of failures by reports of their own.
+    /// Whether the item's failures are reported to the sender in a batched DSN.
     fn batches_failures(&self, id: ItemId) -> bool {
         let message = self.messages.get(&id.message);
         let has_sender = message.is_some_and(|m| !m.report && !m.facts.return_path.is_empty());
@@ -96,7 +97,7 @@ impl Model {
         }
     }
 
-    /// All that is left of an item meets the same fate; true: something was left.
+    /// Gives all unfinished recipients of an item the same outcome. Returns whether there were any.
     fn finish_remaining(&mut self, id: ItemId, fate: RecipientOutcome) -> bool {
         let open = self
             .items
@@ -209,7 +210,7 @@ impl Model {
         }
     }
 
-    /// Reports that come of an entry that turned recipients of a message to failed.
+    /// Queues the bounces of an entry that failed some recipients of a message.
     fn reports(&mut self, about: Option<ModelMessage>, reports: &[Report], failed: bool) {
         let Some(about) = about else { return };
         if !failed || self.version >= 4 {

@@ -1,4 +1,4 @@
-//! What senders hear, in the simple state machine.
+//! DSN handling in the reference model.
 
 use queue::*;
 

@@ -1,4 +1,4 @@
-//! What the tests of the scheduler lead: a shard and what is proposed to it.
+//! A test leader for the scheduler tests: a shard and its pending proposals.
 
 use queue::scheduler::{Credit, Limits, Scheduler};
 use queue::*;
@@ -6,10 +6,10 @@ use queue::*;
 use super::counted::CountingRows;
 use crate::common::{START_MS, TestShard, append, destination, message, result, ulid};
 
-/// What every item takes of the credit, octets.
+/// Bytes that each item charges to the credit.
 pub const SIZE: u64 = 100;
 
-/// Credit that is never short.
+/// Credit that never runs out.
 pub const AMPLE: Credit = Credit {
     items: 10_000,
     bytes: u64::MAX,
@@ -73,7 +73,8 @@ impl Leader {
         self.append_with(lane, 0, Vec::new())
     }
 
-    /// In every third message the item has an owner of its own, as when a message has recipients of several tenants.
+    /// In every third message the item has an owner of its own, as when a message has recipients of
+    /// several tenants.
     pub fn append_with(
         &mut self,
         lane: &LaneKey,
@@ -143,7 +144,8 @@ impl Leader {
         }
     }
 
-    /// Another node leads: it begins from the rows, and what was proposed is lost.
+    /// Simulates a leader change. The scheduler restarts from the rows and pending proposals are
+    /// lost.
     pub fn fail_over(&mut self) {
         self.proposed.clear();
         self.scheduler = Scheduler::start(&mut self.world.rows, self.limits);
@@ -155,7 +157,7 @@ impl Leader {
         Some(row.lane(&message))
     }
 
-    /// One round of reading, picking and delivering. Gives the lanes of the items.
+    /// Runs one round of loading, picking and delivering. Returns the lanes of the delivered items.
     pub fn deliver(&mut self, session: LeaseSessionId, items: usize) -> Vec<LaneKey> {
         self.load();
         let picked = self.pick(session, items);
@@ -172,7 +174,7 @@ impl Leader {
         self.pick_within(session, Credit { items, bytes })
     }
 
-    /// Each item is [`SIZE`] octets long.
+    /// Picks items within `credit`, at [`SIZE`] bytes each.
     pub fn pick_within(&mut self, session: LeaseSessionId, credit: Credit) -> Vec<ItemId> {
         let now = self.now();
         let picked = self.scheduler.pick(now, session, credit, |_| SIZE);

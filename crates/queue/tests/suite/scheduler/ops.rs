@@ -1,4 +1,4 @@
-//! Everything that can happen to a scheduler, as the property draws it.
+//! The scheduler operations that the property test generates.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -47,7 +47,7 @@ pub enum Op {
         n: usize,
         action: u8,
     },
-    /// Of the lane's destination, as the next two.
+    /// Applies to the lane's whole destination, as do the next two variants.
     Window(usize, LaneKey, u32),
     Busy(usize, LaneKey, u64),
     EndBusy(LaneKey),
@@ -57,7 +57,7 @@ pub enum Op {
     NewLeader,
 }
 
-/// Of octets now and then so few that a lane's share is an item or two.
+/// Generates credit, sometimes with so few bytes that a lane's share is one or two items.
 fn credit() -> impl Strategy<Value = Credit> {
     let bytes = prop_oneof![Just(u64::MAX), 1..SIZE * 12];
     (1..8usize, bytes).prop_map(|(items, bytes)| Credit { items, bytes })

@@ -1,4 +1,4 @@
-//! Parked lanes: what a park holds back, and what ends it.
+//! Tests what parking a lane blocks and what unparks it.
 
 use queue::scheduler::{Limits, PARKS_MAX};
 use queue::{Command, LaneKey, LeaseSessionId};
@@ -116,7 +116,7 @@ fn parks_are_bounded_and_all_end_at_their_times() {
             .scheduler
             .can_grant_on_append(session, &beyond, now, AMPLE)
     );
-    // One that is known can still be renewed.
+    // An existing park can still be renewed.
     let renewed = now.plus(2 * PARK_MS);
     leader.scheduler.park(session, &news, renewed, "".into());
     for ms in 1..=PARK_MS {

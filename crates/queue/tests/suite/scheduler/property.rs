@@ -1,5 +1,6 @@
-//! The scheduler against the state machine: what it picks is due and waits; windows, Busy and parks hold; memory is bounded;
-//! nothing is picked twice, no lane hides another, and everything is picked in the end.
+//! The scheduler against the state machine: what it picks is due and waits; windows, Busy and parks
+//! hold; memory is bounded; nothing is picked twice, no lane hides another, and everything is
+//! picked in the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +19,7 @@ fn classes(node: usize) -> &'static [&'static str] {
     if node == 0 { &[] } else { &["default"] }
 }
 
-/// What the scheduler must keep to, as a test sees it.
+/// The test's model of the constraints that the scheduler must respect.
 struct Run {
     leader: Leader,
     sessions: [Option<LeaseSessionId>; 2],
@@ -45,7 +46,7 @@ impl Run {
         }
     }
 
-    /// Nothing that the node said holds any more.
+    /// Clears the node's windows, busy states and parks.
     fn forget(&mut self, node: usize) {
         self.windows.retain(|(of, _), _| *of != node);
         self.busy.retain(|(of, _), _| *of != node);
@@ -66,7 +67,7 @@ impl Run {
         self.windows.get(&to).copied().unwrap_or(WINDOW_ITEMS) as usize
     }
 
-    /// How many it has, or is about to get, by lane.
+    /// Returns the node's leased and proposed item counts, by lane.
     fn held(&mut self, node: usize) -> BTreeMap<LaneKey, usize> {
         let session = self.session(node);
         let leased = self.leader.leased().into_iter();
@@ -234,13 +235,14 @@ impl Run {
         }
     }
 
-    /// While memory has room, the node gets an item of every lane that it wants, whatever waits in the others.
+    /// While memory has room, the node gets an item of every lane that it wants, whatever waits in
+    /// the others.
     fn serve(&mut self, node: usize) {
         self.leader.survey();
         // Rows of the present minute may be late.
         let waiting = self.waiting(Timestamp(self.leader.world.now / 60_000 * 60_000 - 1));
         self.pick(node, AMPLE);
-        // A grant on its way counts against the window also when its item was deleted meanwhile.
+        // A proposed grant counts against the window even if its item has since been deleted.
         let mut proposed = self.proposed().into_iter();
         if self.leader.limits != ROOMY || proposed.any(|item| self.leader.lane_of(item).is_none()) {
             return;
@@ -252,7 +254,7 @@ impl Run {
         }
     }
 
-    /// All grants end well, all time passes: nothing may be left waiting.
+    /// Delivers every lease and advances time, then asserts that nothing is left waiting.
     fn drain(&mut self) {
         if self.sessions[0].is_none() || self.windows.values().any(|items| *items == 0) {
             self.open(0);
@@ -276,8 +278,9 @@ impl Run {
                 assert_eq!(self.leader.scheduler.heads(), 0);
                 return;
             };
-            // The scheduler says when there is something to do: when the first item is due, or within that minute if it lies behind
-            // more urgent ones that a full lane left on disk; or when a pause ends, or the survey takes a step.
+            // The scheduler must wake when the first item is due, or within that minute if the item
+            // is behind higher-priority rows left on disk. It may also wake when a pause ends or a
+            // survey step is due.
             let wake = self.leader.scheduler.next_wake().expect("something waits");
             let pauses = self.busy.values().chain(self.parks.values()).copied();
             let others = [

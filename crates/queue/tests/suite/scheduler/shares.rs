@@ -1,4 +1,4 @@
-//! What all tenants together may hold of a node's octets for one destination.
+//! Tests the share of a node's byte credit that all tenants together may hold for one destination.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::leader::{Leader, SIZE, lane};
 
 const TENANTS: usize = 16;
 
-/// What is left of a credit that has room for one item of each tenant.
+/// Returns the remainder, after `held` items, of a credit that fits one item per tenant.
 fn left(held: usize) -> Credit {
     let bytes = (TENANTS - held) as u64 * SIZE;
     Credit { items: 100, bytes }
@@ -40,7 +40,7 @@ fn many_tenants_on_a_stalled_host_leave_credit_for_others() {
     );
     let other = leader.append_to(&lane("t0", "other.example"));
     assert_eq!(leader.pick_within(session, left(held)), [other]);
-    // More credit is enough for the refused lanes to go on, also for those that hold nothing.
+    // More credit unblocks the blocked lanes, including those that hold nothing.
     assert!(!leader.pick_within(session, left(0)).is_empty());
 }
 

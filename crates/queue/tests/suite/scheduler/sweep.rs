@@ -13,7 +13,7 @@ const SMALL: Limits = Limits {
 /// Far more than memory holds, and more than two steps read.
 const DOMAINS: usize = 1_200;
 
-/// How late an item may be here: a rest and a pass.
+/// Maximum allowed lateness: one sweep interval plus one pass.
 const LATE_MS: u64 = 6_000;
 
 fn park_campaign(leader: &mut Leader, session: LeaseSessionId) {
@@ -35,7 +35,8 @@ fn paused() -> (Leader, LeaseSessionId) {
     (leader, session)
 }
 
-/// Sleeps as the scheduler says until `items` are delivered; gives how often it woke.
+/// Follows the scheduler's wake-up times until `items` are delivered. Returns the number of
+/// wake-ups.
 fn run(leader: &mut Leader, session: LeaseSessionId, mut items: usize) -> usize {
     let mut wakes = 0;
     loop {

@@ -1,4 +1,5 @@
-//! One tenant's backlog delays no other tenant, also after a change of leader, and what it costs to find the others' rows.
+//! Tests that one tenant's backlog does not delay others, even after a leader change, and the cost
+//! of finding their rows.
 
 use queue::LeaseSessionId;
 use queue::scheduler::{Credit, HEADS_PER_LANE_MAX, Limits, SURVEY_EVERY_MS, WINDOW_ITEMS};

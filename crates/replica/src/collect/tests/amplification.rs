@@ -1,10 +1,11 @@
-//! Body write amplification of three workloads, beside that of a model of the same: `cargo test --release -p replica --
-//! --ignored --nocapture amplification`.
+//! Body write amplification of three workloads, beside that of a model of the same: `cargo test
+//! --release -p replica -- --ignored --nocapture amplification`.
 //!
-//! The real log, collector and planner run on a simulated disk under a virtual clock: eight hours, twenty messages a
-//! second, segments of 256 messages, sixty seconds before a segment may be collected, a flush of the state every two
-//! seconds. The model beside it knows only segments, lifetimes and the threshold; it has no batches, flushes, pins,
-//! reserve, step or order of copying. Scale is one factor: a message here is 1 KiB where the model means 1 MB.
+//! The real log, collector and planner run on a simulated disk under a virtual clock: eight hours,
+//! twenty messages a second, segments of 256 messages, sixty seconds before a segment may be
+//! collected, a flush of the state every two seconds. The model beside it knows only segments,
+//! lifetimes and the threshold; it has no batches, flushes, pins, reserve, step or order of
+//! copying. Scale is one factor: a message here is 1 KiB where the model means 1 MB.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -20,10 +21,11 @@ const SECONDS: u64 = 8 * 3_600;
 const RATE: u64 = 20;
 const SEGMENT: usize = 256;
 const DELAY: u64 = 60;
-/// So that header, context or digest and data make one KiB.
+/// Data size that makes a record 1 KiB, including the header and the context or digest.
 const DATA: usize = 1_024 - 64;
 
-/// What share of lifetimes: 95 % leave in about 2 s, 4 % in about half an hour, 1 % within five days.
+/// Samples a message lifetime: 95% leave in about 2 s, 4% in about half an hour, 1% within five
+/// days.
 fn normal(chance: &mut SplitMix64, _now: f64) -> f64 {
     let kind = chance.next_f64();
     let exponential = |chance: &mut SplitMix64, mean: f64| -mean * (1.0 - chance.next_f64()).ln();
@@ -54,9 +56,9 @@ fn throttled(chance: &mut SplitMix64, now: f64) -> f64 {
 
 type Workload = fn(&mut SplitMix64, f64) -> f64;
 
-/// With what the model of the design gave at thresholds of 25 and 50 %: written in Python by other hands, with the same
-/// parameters (20 units a second, 8 h, 256 units a segment, 60 s, no sorting by exit time, its seed 1). The model below must
-/// come to the same, or it is this file's opinion of itself.
+/// Workloads with the expected amplification at thresholds of 25% and 50%, from an independent
+/// Python model with the same parameters (20 units per second, 8 h, 256 units per segment, 60 s, no
+/// sorting by exit time, seed 1). The model in this file is validated against these.
 const WORKLOADS: [(&str, Workload, [f64; 2]); 3] = [
     ("95% 2 s, 4% 30 min, 1% to 5 days", normal, [1.058, 1.081]),
     ("30% parked in a 2 h outage", outage, [1.121, 1.219]),
@@ -66,10 +68,10 @@ const WORKLOADS: [(&str, Workload, [f64; 2]); 3] = [
 /// Percent by which two runs of one model with different random numbers may differ.
 const MODEL_TOLERANCE_PERCENT: f64 = 3.0;
 
-/// Messages written, first and again, for each message.
+/// Measures the write amplification of the real log and collector.
 fn real(workload: Workload, threshold: u8) -> Result<f64, Box<dyn std::error::Error>> {
     let log = LogConfig {
-        // Header, STATE records and the blocks that batches end in are beside what counts.
+        // Extra space for the header, STATE records and batch padding.
         segment_bytes: SEGMENT as u64 * 1_024 + 16 * 1_024,
         max_entry_bytes: 64 << 10,
         batch_bytes: 256 << 10,

@@ -1,4 +1,4 @@
-//! Crashes: at every operation of one collection, and anywhere in long histories.
+//! Crash tests: at every operation of one collection, and at random points in long runs.
 
 use wal::SimDisk;
 
@@ -7,7 +7,7 @@ use super::world::{SplitMix64, World, data, eager, small};
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
-/// A world with segments of which a fifth lives, ready to be collected.
+/// Creates a replica whose segments are 20% live and ready for collection.
 fn mostly_dead(seed: u64) -> Result<World, Box<dyn std::error::Error>> {
     let mut world = World::new(SimDisk::new(4 << 20, seed), small(), eager());
     for at in 0..150 {
@@ -20,8 +20,8 @@ fn mostly_dead(seed: u64) -> Result<World, Box<dyn std::error::Error>> {
     Ok(world)
 }
 
-/// cockroach#114411, #114191, #113135, ra#589: directories not fsynced; a file removed before what refers to it was
-/// durably changed; an index file not fsynced.
+/// cockroach#114411, #114191, #113135, ra#589: directories not fsynced; a file removed before what
+/// refers to it was durably changed; an index file not fsynced.
 #[test]
 fn a_crash_at_every_operation_of_a_collection_loses_no_body() -> Outcome {
     let mut operations = 0;
@@ -42,7 +42,7 @@ fn a_crash_at_every_operation_of_a_collection_loses_no_body() -> Outcome {
             .check()
             .map_err(|error| format!("crash at {operations}: {error}"))?;
         assert!(world.rows.keys().eq(before.keys()), "crash at {operations}");
-        // And what was begun can be ended.
+        // The interrupted collection can be completed.
         world.collect_all()?;
         world.check()?;
         assert!(world.rows.keys().eq(before.keys()));
@@ -62,7 +62,8 @@ fn a_crash_at_every_operation_of_a_collection_loses_no_body() -> Outcome {
     }
 }
 
-/// Appends, settles, steps of the collector, late moves, flushes, crashes of process and power: in any order.
+/// Appends, settles, steps of the collector, late moves, flushes, crashes of process and power: in
+/// any order.
 fn history(seed: u64) -> Result<(u64, u64), String> {
     let mut chance = SplitMix64(seed);
     let mut world = World::new(SimDisk::new(2 << 20, seed), small(), eager());
@@ -152,7 +153,7 @@ fn a_settle_while_its_body_is_copied_is_not_undone() -> Outcome {
     Ok(())
 }
 
-/// The reader of a handout looked its place up before the segment was recycled and written over.
+/// A reader looked up a body's location before the segment was recycled and overwritten.
 #[test]
 fn reader_follows_relocated_body() -> Outcome {
     let mut world = mostly_dead(2)?;
@@ -173,7 +174,7 @@ fn reader_follows_relocated_body() -> Outcome {
     Ok(())
 }
 
-/// Until the durable state names its copies a segment is kept, although nothing seems to live in it.
+/// A target segment has no live data yet, but is kept until the durable state refers to its copies.
 #[test]
 fn target_segment_is_pinned_until_moves_are_durable() -> Outcome {
     let mut world = mostly_dead(3)?;
@@ -212,7 +213,8 @@ fn target_segment_is_pinned_until_moves_are_durable() -> Outcome {
     Ok(())
 }
 
-/// cockroach#37102, fsyncgate: a failed fsync of copies is never tried again, and no row was moved to them.
+/// cockroach#37102, fsyncgate: a failed fsync of copies is never tried again, and no row was moved
+/// to them.
 #[test]
 fn a_failed_fsync_of_copies_stops_the_collection_and_moves_nothing() -> Outcome {
     let mut world = mostly_dead(4)?;

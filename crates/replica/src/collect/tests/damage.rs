@@ -1,4 +1,4 @@
-//! Bit flips in what is collected.
+//! Tests for corruption in segments being collected or scrubbed.
 
 use wal::SimDisk;
 
@@ -21,11 +21,11 @@ fn world(config: CollectConfig) -> Result<World, Box<dyn std::error::Error>> {
     Ok(world)
 }
 
-/// A pass of the scrubber: what it suspects.
+/// Runs one scrubber pass and returns the segments it flagged.
 fn pass(world: &World, scrub: &mut Scrubber) -> Vec<u64> {
     let (ended, mut suspects, mut now_us) = (scrub.passes + 1, Vec::new(), 0);
     while scrub.passes < ended {
-        // It begins with a read, whatever the time; after that it says how long to wait.
+        // The first step reads immediately; later steps wait as the scrubber requests.
         now_us += scrub.wait(now_us).as_micros() as u64;
         suspects.extend(scrub.step(&world.segments, 64 << 10, now_us));
     }
@@ -63,7 +63,7 @@ fn one_corrupt_body_stops_the_collection_of_its_segment_only() -> Outcome {
     let look = world.collector.stats(world.now_ms);
     assert_eq!(look.damaged_segments, 1);
 
-    // Another replica has it: it is written anew, and the segment is given back.
+    // Repair the body as if from another replica. The segment is then freed.
     let body = data(id, at.data_len as usize);
     let written = world.writer.write_bodies(id.0, &[(id.1, body)])?;
     world.apply_moves(MoveBatch {
@@ -82,7 +82,7 @@ fn one_corrupt_body_stops_the_collection_of_its_segment_only() -> Outcome {
     Ok(())
 }
 
-/// The header of a record is hit: nothing behind it in its batch can be found by reading on.
+/// A corrupt record header hides the rest of its batch from a sequential scan.
 #[test]
 fn bodies_behind_a_corrupt_header_are_found_by_their_rows() -> Outcome {
     let mut world = World::new(SimDisk::new(8 << 20, 1), small(), eager());
@@ -110,7 +110,8 @@ fn bodies_behind_a_corrupt_header_are_found_by_their_rows() -> Outcome {
     Ok(())
 }
 
-/// A copy of a copy is compared with the digest that the first one took: each flip is noticed, none is passed on.
+/// A relocated body is verified against its stored digest, so every bit flip is detected and none
+/// is propagated.
 #[test]
 fn bit_flip_in_copy_is_not_propagated() -> Outcome {
     let mut world = world(eager())?;
@@ -128,7 +129,8 @@ fn bit_flip_in_copy_is_not_propagated() -> Outcome {
     Ok(())
 }
 
-/// Its thread sleeps for as long as it says: with a wait of nothing a node that has no mail takes a whole core.
+/// The scrubber thread sleeps for the returned wait. A zero wait would make an idle node use a
+/// whole core.
 #[test]
 fn idle_scrubber_sleeps() -> Outcome {
     let empty = World::new(SimDisk::new(8 << 20, 1), small(), eager());
@@ -186,8 +188,8 @@ fn scrubber_flags_only_the_corrupt_segment() -> Outcome {
     Ok(())
 }
 
-/// A pass takes a day, and the scrubber read on in a segment that was recycled meanwhile: an error for whoever is on call, and
-/// nothing was damaged.
+/// A pass takes a day, so a segment can be recycled mid-scan. That must not raise a false
+/// corruption alert.
 #[test]
 fn segment_recycled_during_scrub_is_not_flagged() -> Outcome {
     let mut world = world(eager())?;
@@ -197,7 +199,7 @@ fn segment_recycled_during_scrub_is_not_flagged() -> Outcome {
     let first = first.ok_or("no segment")?;
     world.collect_all()?;
     assert!(world.segments.list().iter().all(|it| it.id != first));
-    // Whatever is written where it was: here a byte of its first record changes.
+    // Simulate reuse of the file by changing a byte of its first record.
     for name in wal::Disk::list(&world.disk, std::path::Path::new("/log"))? {
         world
             .disk
@@ -207,8 +209,8 @@ fn segment_recycled_during_scrub_is_not_flagged() -> Outcome {
     Ok(())
 }
 
-/// Not a living body was hit, but what only a start reads: it would refuse the whole log. So the segment is left and given
-/// back, though most of it lives.
+/// Corruption outside live bodies would still make the next startup fail. The segment is evacuated
+/// and freed even though most of it is live.
 #[test]
 fn corrupt_segment_is_evacuated_before_restart() -> Outcome {
     let never = CollectConfig {
@@ -245,7 +247,7 @@ fn corrupt_segment_is_evacuated_before_restart() -> Outcome {
     Ok(())
 }
 
-/// The device does not give a sector back: it was logged, and nothing more.
+/// An unreadable sector must be reported as corruption, not only logged.
 #[test]
 fn scrubber_detects_unreadable_sector() -> Outcome {
     let never = CollectConfig {
@@ -271,7 +273,7 @@ fn scrubber_detects_unreadable_sector() -> Outcome {
     Ok(())
 }
 
-/// A file is gone, and the rows name it: that is damage, and not a segment that was recycled.
+/// A missing segment file that rows still refer to is corruption, not a recycled segment.
 #[test]
 fn deleted_segment_is_reported_as_corruption() -> Outcome {
     use crate::collect::{BodyReadError, BodyReader};
@@ -292,7 +294,7 @@ fn deleted_segment_is_reported_as_corruption() -> Outcome {
     assert_eq!(location, at);
     assert!(matches!(error, ReadError::Corrupt { .. }), "{error}");
     assert!(error.to_string().contains("missing"), "{error}");
-    // A row by row look names all that lay there.
+    // Checking the rows reports every body in the missing segment.
     world.collector.flag_corrupt(at.segment);
     while world.collect()? {}
     let lay_there = world.rows.values().filter(|it| it.segment == at.segment);

@@ -1,4 +1,5 @@
-//! The collector over a disk that crashes, with the state as a model: rows in memory, and what a flush made durable.
+//! Collector tests on a crashing disk, with the metadata modelled as in-memory rows plus a durable
+//! copy.
 
 mod amplification;
 mod crash;

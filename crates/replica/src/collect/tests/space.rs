@@ -1,4 +1,4 @@
-//! Room: what is parked pins nothing, and a full disk does not block what frees it.
+//! Disk space tests: long-queued mail pins no segments, and a full disk does not block collection.
 
 use wal::SimDisk;
 
@@ -9,7 +9,8 @@ type Outcome = Result<(), Box<dyn std::error::Error>>;
 
 const DISK: u64 = 2 << 20;
 
-/// rabbit#15473, #12141, #13113, tikv#14700: one old unacknowledged message pinned the log, and the disk filled up.
+/// rabbit#15473, #12141, #13113, tikv#14700: one old unacknowledged message pinned the log, and the
+/// disk filled up.
 #[test]
 fn one_parked_message_of_many_pins_neither_log_nor_disk() -> Outcome {
     let mut world = World::new(SimDisk::new(DISK, 1), small(), eager());
@@ -46,15 +47,16 @@ fn one_parked_message_of_many_pins_neither_log_nor_disk() -> Outcome {
     assert_eq!(world.rows.len(), 100);
     println!("parked {parked}, most used {most} of {DISK}, first segment {first}");
     assert!(most < DISK * 9 / 10, "{most}");
-    // The first segments are long gone, although what was parked in them is not.
+    // The first segments were freed, although some of their mail is still queued.
     assert!(first > 800, "{first}");
     Ok(())
 }
 
-/// raft-engine#344, BK#571, BK#3205, ra#578, tikv#15846: the collection that frees a full disk had no room itself.
+/// raft-engine#344, BK#571, BK#3205, ra#578, tikv#15846: the collection that frees a full disk had
+/// no room itself.
 #[test]
 fn a_full_disk_does_not_block_the_collection_that_frees_it() -> Outcome {
-    // With the usual wait: a full disk does not wait for mail to leave by itself.
+    // Use the default minimum age, which a full disk must skip.
     let config = CollectConfig {
         step_bytes: 8 << 10,
         ..CollectConfig::default()
@@ -76,7 +78,7 @@ fn a_full_disk_does_not_block_the_collection_that_frees_it() -> Outcome {
     world.apply_pending_moves();
     assert_eq!(world.append(1, 3_000)?, None, "all of it lives");
 
-    // Three of four leave, so that no segment dies by itself.
+    // Settle three of every four messages, so that no segment becomes completely dead.
     for id in all.iter().filter(|id| !id.1.is_multiple_of(4)) {
         world.settle(*id);
     }
@@ -99,14 +101,14 @@ fn a_full_disk_does_not_block_the_collection_that_frees_it() -> Outcome {
     assert!(more > 380, "{more}");
     assert!(!world.segments.disk().full, "{:?}", world.segments.disk());
 
-    // So it stays over a restart without an operation that needs room.
+    // The state survives a restart, which needs no free space.
     world.disk.kill_process();
     world.reopen()?;
     world.check()?;
     Ok(())
 }
 
-/// Something else took the disk: nothing can be copied, nothing breaks, and it goes on when there is room.
+/// When another program fills the disk, collection pauses safely and resumes once there is space.
 #[test]
 fn a_disk_taken_by_something_else_postpones_the_collection() -> Outcome {
     let mut world = World::new(SimDisk::new(DISK, 1), small(), eager());

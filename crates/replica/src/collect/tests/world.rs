@@ -1,4 +1,5 @@
-//! A replica without Raft: its log and collector on a simulated disk, and rows that are flushed now and then.
+//! Test harness: a log and collector on a simulated disk, with periodically flushed rows and no
+//! Raft.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -17,7 +18,7 @@ use crate::state::{SegmentLiveData, StoreError};
 pub type Id = (u32, u64);
 pub type Rows = BTreeMap<Id, Location>;
 
-/// What a flush made durable, as the collector's thread sees it.
+/// The flushed rows, as seen by the collector thread.
 #[derive(Default)]
 pub struct DurableRows(Mutex<Rows>);
 
@@ -48,7 +49,7 @@ impl BodyIndex for DurableRows {
     }
 }
 
-/// A store that no crash takes, but what was not flushed.
+/// A simulated replica. A crash loses only unflushed rows.
 pub struct World {
     pub disk: SimDisk,
     pub log_config: LogConfig,
@@ -65,7 +66,7 @@ pub struct World {
     settled: BTreeSet<Id>,
     next: BTreeMap<u32, u64>,
     number: u64,
-    /// On their way to the state thread.
+    /// Moves waiting to be applied by the state thread.
     pending_moves: VecDeque<MoveBatch>,
     waiting: Vec<u64>,
     last_moves: u64,
@@ -95,7 +96,7 @@ pub fn eager() -> CollectConfig {
     }
 }
 
-/// The data of an entry follow from its name.
+/// Returns deterministic data for an entry ID.
 pub fn data(id: Id, len: usize) -> Bytes {
     let byte = |at: usize| (id.1 * 31 + u64::from(id.0) * 7 + at as u64) as u8;
     (0..len).map(byte).collect::<Vec<_>>().into()
@@ -206,7 +207,7 @@ impl World {
         self.rows.remove(&id);
     }
 
-    /// One step of the collector; its moves go into the mail.
+    /// Runs one collector step and queues its moves.
     pub fn collect(&mut self) -> Result<bool, String> {
         let step = self
             .collector
@@ -228,7 +229,7 @@ impl World {
         Ok(true)
     }
 
-    /// What the state thread does with moves.
+    /// Applies the queued moves, as the state thread would.
     pub fn apply_pending_moves(&mut self) {
         while let Some(moves) = self.pending_moves.pop_front() {
             self.apply_moves(moves);
@@ -327,7 +328,7 @@ impl World {
         Ok(())
     }
 
-    /// All bodies that live can be read, and are what was appended.
+    /// Checks that every live body is readable and matches what was appended.
     pub fn check(&self) -> Result<(), String> {
         for (id, location) in &self.rows {
             let read = self.reader.read_entry(*location, id.0, id.1);
@@ -345,7 +346,7 @@ impl World {
         (reader, index)
     }
 
-    /// Highest generation in which something is.
+    /// Returns the highest generation of any segment.
     pub fn generation(&self) -> u32 {
         let segments = self.segments.list();
         segments.iter().map(|it| it.generation).max().unwrap_or(0)
@@ -364,7 +365,7 @@ impl SplitMix64 {
         (z ^ (z >> 31)) % end
     }
 
-    /// Between 0 and 1.
+    /// Returns a random number between 0 and 1.
     pub fn next_f64(&mut self) -> f64 {
         self.below(1 << 53) as f64 / (1u64 << 53) as f64
     }

@@ -1,4 +1,4 @@
-//! A driver may let ticks wait while no election is near.
+//! Tests that a driver can defer ticks while no election is imminent.
 
 use super::*;
 

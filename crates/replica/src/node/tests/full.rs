@@ -1,4 +1,4 @@
-//! Full disks, as a group sees them.
+//! Tests of a Raft group with full disks.
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn replication_pauses_for_one_full_follower_not_two() {
     assert_eq!(last_of(&room, 1), before + 5);
     assert_eq!(last_of(&room, 2), before, "the others can do without it");
 
-    // Nobody can do without both: what frees space must get through.
+    // With both followers full, entries must still replicate so that space can be freed.
     room.handle(
         0,
         Input::PeerFull {
@@ -142,7 +142,8 @@ fn stuck_full_follower_does_not_block_truncation() {
     assert!(!truncate(&mut room), "the log keeps what the third lacks");
     room.tick(300);
     assert!(!truncate(&mut room), "our disk has room, so it is kept on");
-    // Ours is full too, the second's is not: the third goes on to be spared, and we cannot go on for its sake.
+    // Now the leader is full too, but peer 2 is not. Peer 3 still gets no appends and must not
+    // block truncation.
     room.handle(
         0,
         Input::PeerFull {
@@ -164,8 +165,8 @@ fn stuck_full_follower_does_not_block_truncation() {
     assert!(left(3) && !left(2));
 }
 
-/// A bounce is written in the entry of its settle, and so has data. Followers took it for mail: no reserved segment, and on
-/// full disks the group stood still behind it.
+/// A bounce is stored in its settle entry, which therefore has data. Followers must not treat it as
+/// new mail, or it cannot use a reserved segment and the group stalls on full disks.
 #[test]
 fn followers_treat_settle_with_bounce_as_urgent() {
     let config = |peer| GroupConfig {
@@ -188,8 +189,9 @@ fn followers_treat_settle_with_bounce_as_urgent() {
     }
 }
 
-/// cockroach#90314, etcd#14624, nats#7233, tikv#12247: limits counted messages, and a follower with a slow disk ran out of
-/// memory. All groups of a node share one budget, and what is not on disk yet cannot be evicted.
+/// cockroach#90314, etcd#14624, nats#7233, tikv#12247: limits counted messages, and a follower with
+/// a slow disk ran out of memory. All groups of a node share one budget, and what is not on disk
+/// yet cannot be evicted.
 #[test]
 fn trap_7_follower_with_hung_disk_has_bounded_memory() {
     const LIMIT: usize = 1 << 20;

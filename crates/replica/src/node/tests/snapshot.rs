@@ -1,11 +1,11 @@
-//! Followers whose entries are gone: filled by snapshots, whatever happens to those on the way.
+//! Tests that followers behind the truncated log catch up by snapshot, despite transfer failures.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 mod behind;
 
-/// What a carrier of snapshots does with the next one.
+/// Simulated outcome of the next snapshot transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum TransferOutcome {
     Arrives,
@@ -13,11 +13,11 @@ enum TransferOutcome {
     Fails,
     /// It is staged and reported, and the receiver dies before Raft hears of it.
     ReceiverCrashes,
-    /// Nothing is made: the driver has too much to do.
+    /// The driver is too busy to create the snapshot.
     DriverBusy,
 }
 
-/// A room whose log keeps nothing for anybody.
+/// Creates a three-replica cluster that stops waiting for a follower after `silent_ticks`.
 fn room(silent_ticks: u64) -> TestCluster {
     let group_of = |peer| {
         let mut config = config(peer, &[1, 2, 3]);
@@ -28,7 +28,7 @@ fn room(silent_ticks: u64) -> TestCluster {
 }
 
 impl TestCluster {
-    /// Does what groups asked of their drivers in the matter of snapshots.
+    /// Performs the pending snapshot actions and returns their count.
     fn run_snapshot_actions(&mut self, mut fate: impl FnMut() -> TransferOutcome) -> usize {
         let is_ours = |event: &mut (usize, Action)| matches!(event.1, Action::Snapshot(_));
         let asked: Vec<_> = self.events.extract_if(.., is_ours).collect();
@@ -81,7 +81,7 @@ impl TestCluster {
         }
     }
 
-    /// Ten entries that peer 3 does not get, and then cannot get.
+    /// Commits ten entries without peer 3, then truncates them.
     fn leave_behind(&mut self) {
         self.dropping_inbound = Some(2);
         for ticket in 0..10 {
@@ -117,7 +117,7 @@ fn follower_behind_truncation_catches_up_by_snapshot() {
     room.handle(0, Input::Truncate { upto, over_budget });
     let peer = seen(&room);
     assert!(!peer.needs_snapshot && peer.matched == 11, "{peer:?}");
-    // It takes part like any other from then on.
+    // The follower now replicates normally.
     room.dropping_inbound = Some(1);
     room.handle(0, Input::Propose(vec![proposal(50, 10)]));
     room.tick(4);
@@ -161,7 +161,7 @@ fn failed_snapshot_transfer_is_retried() {
     }
 }
 
-/// Brings peer 3 to where its snapshot is being installed.
+/// Runs the cluster until peer 3 starts installing a snapshot.
 fn installing(room: &mut TestCluster) -> SnapshotMeta {
     room.tick(12);
     room.leave_behind();
@@ -186,7 +186,8 @@ fn no_writes_acks_or_campaigns_during_install() {
     let matched = |room: &TestCluster| room.groups[0].status().peers[1].matched;
     assert!(matched(&room) < made.index, "nothing is acknowledged yet");
     room.handle(0, Input::Propose(vec![proposal(60, 10)]));
-    // Everybody else falls silent; a replica between two logs neither campaigns nor gives up its disk.
+    // Even with no messages, a replica installing a snapshot neither campaigns nor reports a hung
+    // disk.
     for _ in 0..1_000 {
         room.groups[2].handle(Input::Tick);
         let actions = room.groups[2].drain();
@@ -294,7 +295,8 @@ fn inflight_snapshot_holds_truncation_and_throttles_mail() {
             room.run_snapshot_actions(|| TransferOutcome::Arrives);
         }
     }
-    // The disk is beyond its budget: without a report of progress, mail is told to come again; a settle is not.
+    // Over the disk budget and with no snapshot progress, new mail is rejected as busy but a settle
+    // is accepted.
     let truncate = |room: &mut TestCluster| {
         let (upto, over_budget) = (room.groups[0].status().applied, true);
         room.handle(0, Input::Truncate { upto, over_budget });
@@ -377,7 +379,7 @@ fn new_replica_takes_membership_from_snapshot() {
     let mut groups: Vec<Group> = (1..=3)
         .map(|peer| group(config(peer, &[1, 2, 3]), 1 << 20))
         .collect();
-    // It is made with the members that the group's log began with.
+    // The new replica starts with the group's initial membership.
     groups.push(group(config(4, &[1, 2, 3]), 1 << 20));
     let mut room = TestCluster::new(groups);
     room.dead = Some(3);
@@ -412,7 +414,7 @@ fn new_replica_takes_membership_from_snapshot() {
         let voters: BTreeSet<u64> = room.groups[k].members().voters.iter().copied().collect();
         assert_eq!(voters, BTreeSet::from([1, 2, 4]), "{k}");
     }
-    // It answers for the group like any other.
+    // The new replica counts towards the quorum.
     room.dropping_inbound = Some(1);
     room.handle(0, Input::Propose(vec![proposal(50, 10)]));
     room.tick(4);
@@ -458,8 +460,8 @@ fn stop_or_follower_removal_drops_snapshots() {
     }
 }
 
-/// Staged is not installed: until the receiver has matched the log, mail goes at the snapshot's pace and no faster, and it
-/// does go on.
+/// After staging and until the receiver has caught up, mail is throttled to the snapshot's rate but
+/// not stopped.
 #[test]
 fn mail_is_slowed_until_the_receiver_has_matched_the_log() {
     let mut room = room(0);
@@ -468,7 +470,7 @@ fn mail_is_slowed_until_the_receiver_has_matched_the_log() {
         let (upto, over_budget) = (room.groups[0].status().applied, true);
         room.handle(0, Input::Truncate { upto, over_budget });
     };
-    // It answers, and does not count as silent.
+    // The follower responds, so it must not count as silent.
     room.groups[0].config.limits.silent_ticks = 1_000;
     truncate(&mut room);
     let busy = |room: &TestCluster| {

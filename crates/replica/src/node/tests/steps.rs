@@ -1,4 +1,4 @@
-//! Members that change: each step, and a leader that dies between any two of them.
+//! Membership change tests: each step, and a leader crash between any two steps.
 
 use super::super::tests::{TestCluster, config, group};
 use super::super::*;
@@ -71,8 +71,8 @@ fn outgoing_leader_transfers_instead_of_removing_itself() {
     );
 }
 
-/// Two copies moved at once, and the disk of the only one that was to stay was lost: the leader, which was to go, waited for it
-/// for ever. Found by the simulation (churn).
+/// Two replicas move at once and the only remaining one loses its disk. The outgoing leader must
+/// not wait for it forever.
 #[test]
 fn outgoing_leader_does_not_wait_for_lost_successor() {
     let wanted = plan(&[2, 5, 7]);
@@ -206,8 +206,8 @@ fn older_plan_is_ignored() {
     assert!(has_converged(&room, &[1, 2, 4]));
 }
 
-/// The control group's leader, cut off, says that the members were settled without a replica; a leader with an older plan
-/// has taken it back since. Destroyed, it would leave what only it and one other have on one disk.
+/// A partitioned control group leader may report a replica as removed while its shard leader has
+/// added it back. Destroying it could leave committed entries on a single disk.
 #[test]
 fn only_current_members_are_needed() {
     let mut room = room(4);

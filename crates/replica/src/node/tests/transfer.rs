@@ -1,8 +1,9 @@
-//! A leader that is about to stop gives its group away.
+//! Tests of leadership transfer before shutdown.
 
 use super::*;
 
-/// Raft forgets who is active at each check of its quorum, and responses to heartbeats may come some ticks later.
+/// Raft forgets who is active at each check of its quorum, and responses to heartbeats may come
+/// some ticks later.
 #[test]
 fn a_leader_hands_over_at_any_tick_while_responses_are_late() {
     for ticks in 0..24 {

@@ -1,4 +1,4 @@
-//! Records and their expiry index, as octets.
+//! Binary encoding of records and their expiry index.
 
 use bytes::Bytes;
 use proto::client::{RECORD_KEY_MAX, RECORD_VALUE_MAX};
@@ -9,7 +9,7 @@ use crate::state::ROW_MAX;
 use crate::state::codec::{Reader, Row, put_number};
 use crate::state::key::Key;
 
-/// Octets of slot, row version, revision, expiry and length, at most.
+/// Maximum bytes for the key prefix, row version, revision, expiry and length.
 const FRAMING: usize = 28;
 
 const _: () = assert!(RECORD_KEY_MAX + RECORD_VALUE_MAX + FRAMING <= ROW_MAX);

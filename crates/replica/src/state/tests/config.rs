@@ -1,4 +1,4 @@
-//! Documents as rows: long ones in parts, shorter ones in their place, and into another store with a snapshot.
+//! Tests of config rows: splitting, overwriting and snapshot transfer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! What the whole life of a message costs one replica. A measurement, so it asserts only that nothing is left:
-//! `cargo test -p replica --release -- --ignored --nocapture whole_life`.
+//! What the whole life of a message costs one replica. A measurement, so it asserts only that
+//! nothing is left: `cargo test -p replica --release -- --ignored --nocapture whole_life`.
 
 use std::time::Instant;
 
@@ -111,7 +111,7 @@ fn settle(n: u64, token: u64) -> Command {
     }])
 }
 
-/// All entries of all groups, as they would come.
+/// Returns the entries of all groups in arrival order.
 fn entries() -> Vec<Step> {
     let mut indexes = [0_u64; GROUPS as usize];
     let mut steps = Vec::new();

@@ -1,4 +1,5 @@
-//! The same entries applied to the durable rows and to rows in memory, with flushes and crashes in between.
+//! The same entries applied to the durable rows and to rows in memory, with flushes and crashes in
+//! between.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use wal::Location;
 use super::{TestStore, contents};
 use crate::state::GroupState;
 
-/// Which of the few messages, and what about it.
+/// A test operation on one of a few messages.
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     Append(u8, u8),
@@ -100,7 +101,7 @@ pub(super) fn facts(m: u8, items: u8, chunks: u32) -> MessageFacts {
     }
 }
 
-/// What turns steps into entries; the same for both sides.
+/// Turns steps into log entries, which both stores apply.
 #[derive(Clone, Default)]
 struct Leader {
     index: u64,
@@ -336,7 +337,8 @@ proptest! {
     }
 }
 
-/// What is kept is exactly what messages and uploads refer to, and the segments' counts say so.
+/// Checks that the live bodies and per-segment counts match exactly what messages and uploads refer
+/// to.
 fn check_bodies(group: &mut GroupState) {
     let messages = group.messages().range(None, 1000);
     let uploads = group.uploads().range(None, 1000);

@@ -1,4 +1,4 @@
-//! Keys sort on disk as they do in memory, and everything comes back as it was written.
+//! Tests that key encoding preserves order and that rows round-trip.
 
 use std::sync::Arc;
 
@@ -14,7 +14,8 @@ use crate::state::codec::{self, Reader, Row};
 use crate::state::key::{self, Key};
 
 fn text() -> impl Strategy<Value = Arc<str>> {
-    // Short and of few letters, so that one is often the beginning of the other; \u{1} sorts next to the NUL.
+    // Short and of few letters, so that one is often the beginning of the other; \u{1} sorts next
+    // to the NUL.
     "[ab\u{1}é]{0,4}".prop_map(Arc::from)
 }
 

@@ -1,4 +1,5 @@
-//! A power cut in the middle of a flush of real fjall: any subset of the journal's unsynced pages reached the disk.
+//! A power cut in the middle of a flush of real fjall: any subset of the journal's unsynced pages
+//! reached the disk.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,12 +11,12 @@ use super::recovery::append;
 use super::{TestStore, contents};
 use crate::state::{Store, StoreConfig};
 
-/// What a disk writes as one.
+/// Size of a disk page in bytes.
 const PAGE: usize = 4096;
 /// As much of a journal as these tests write; the rest of its length is a hole.
 const WRITTEN: usize = 1 << 20;
 
-/// A directory's files: length, and the octets up to [`WRITTEN`].
+/// A directory's files, each with its length and its first [`WRITTEN`] bytes.
 type Image = BTreeMap<PathBuf, (u64, Vec<u8>)>;
 
 fn image(dir: &Path) -> Image {
@@ -71,8 +72,8 @@ impl TestRng {
     }
 }
 
-/// nats#7564: a coordinated power cut; The state is the one before the flush or the one after it, whole, and
-/// goes on from there: Raft applies the rest again.
+/// nats#7564: after a cluster-wide power failure, the state is exactly that before or after the
+/// flush, and Raft reapplies the rest.
 #[test]
 fn trap_8_flush_is_atomic_across_power_failure() {
     let (mut before, mut after) = (0, 0);
@@ -85,7 +86,7 @@ fn trap_8_flush_is_atomic_across_power_failure() {
                 index += 1;
                 apply_to(&mut bench.groups[0], index, &append(index as u8));
             }
-            // The longest values that there are.
+            // Blobs produce the largest values.
             let blob = vec![index as u8; chance.below(9_000) as usize];
             bench.groups[0].set_blob(blob.into());
             bench.flush();
@@ -135,7 +136,8 @@ fn trap_8_flush_is_atomic_across_power_failure() {
     );
 }
 
-/// Of the pages in which the journals differ, each is the old one or the new one; now and then all are new.
+/// Of the pages in which the journals differ, each is the old one or the new one; now and then all
+/// are new.
 fn mix(old: &Image, new: &Image, chance: &mut TestRng) -> Image {
     let mut mixed = new.clone();
     let all = chance.below(4) == 0;
@@ -153,7 +155,8 @@ fn mix(old: &Image, new: &Image, chance: &mut TestRng) -> Image {
     mixed
 }
 
-/// The store reads its files from the device after a failed sync, not from pages that count as clean.
+/// The store reads its files from the device after a failed sync, not from pages that count as
+/// clean.
 #[test]
 fn trap_10_a_store_opens_after_its_pages_were_dropped() {
     let mut bench = TestStore::new(1);

@@ -90,7 +90,7 @@ fn a_digest_covers_records_and_their_expiry() {
     assert_ne!(a.digest, b.digest);
 }
 
-/// Older programs digest this row too, and refuse one with more octets.
+/// Older releases include this row in digests and reject it if it has extra bytes.
 #[test]
 fn a_shard_without_records_has_the_row_of_version_4() {
     let state = ShardState {

@@ -1,4 +1,4 @@
-//! What a flush makes durable, what a crash takes away, and a journal that a power cut tore.
+//! Tests of flush durability, crashes and torn journals.
 
 use std::fs;
 use std::path::PathBuf;
@@ -77,14 +77,15 @@ fn a_shorter_blob_replaces_a_longer_one() {
 fn mail_settled_before_flush_writes_only_finished_rows() {
     let mut bench = TestStore::new(1);
     apply_to(&mut bench.groups[0], 1, &append(0));
-    // One message parks, so that the tables are not empty and a deletion could have to be written.
+    // Keep one message queued, so the tables are not empty and deletions might need tombstones.
     bench.flush();
     for m in 1..50_u8 {
         apply_to(&mut bench.groups[0], u64::from(m) * 2, &append(m));
         apply_to(&mut bench.groups[0], u64::from(m) * 2 + 1, &drop_item(m));
     }
     let rows = bench.flush();
-    // A row of `finished` each; the destination's counts, the sweep's and the fixed rows, the segments that were touched.
+    // A row of `finished` each; the destination's counts, the sweep's and the fixed rows, the
+    // segments that were touched.
     assert!((49..49 + 25).contains(&rows), "{rows} rows");
 }
 
@@ -171,7 +172,7 @@ fn two_flushes() -> (TestStore, Vec<String>, PathBuf, Vec<u8>) {
     (bench, first, journal, bytes)
 }
 
-/// The last octets of `needle` in the journal: a value of the first or second batch.
+/// Returns the offset of the `nth` occurrence of `needle` in the journal.
 fn find(bytes: &[u8], needle: &[u8], nth: usize) -> usize {
     bytes
         .windows(needle.len())
@@ -238,7 +239,7 @@ fn three_flushes() -> (TestStore, PathBuf, Vec<u8>, [usize; 3]) {
     (bench, journal, bytes, ends)
 }
 
-/// Where a batch keeps its sequence number, and how far its first item reaches.
+/// Byte range of the sequence number within a batch.
 const SEQUENCE: std::ops::Range<usize> = 5..13;
 const FIRST_ITEM: std::ops::Range<usize> = 13..13 + 21 + 5;
 
@@ -256,17 +257,18 @@ fn trap_9_flipped_byte_in_earlier_flush_is_detected() {
             damaged[at] ^= bit;
             let found = journal::check_journal(&damaged, true, &mut 0);
             let sealed = journal::check_journal(&damaged, false, &mut 0);
-            // No checksum covers it; what is out of order is noticed.
+            // No checksum covers the sequence number; only out-of-order values are detected.
             if SEQUENCE.contains(&own) {
                 continue;
             }
             assert!(sealed.is_err(), "octet {at} of a journal that was sealed");
-            // With one flush behind it, what does not look like a flush may be a part that nobody synced.
+            // With only one flush after it, a batch that no longer looks like a flush could be an
+            // unsynced write.
             let may_be_torn = at >= first && FIRST_ITEM.contains(&own);
             assert!(found.is_err() || may_be_torn, "octet {at} of {second}");
         }
     }
-    // The last one is torn, or was damaged: nobody can tell.
+    // In the last batch, corruption cannot be told from a torn write.
     for at in second..third {
         let mut damaged = written.to_vec();
         damaged[at] ^= 0x01;
@@ -281,7 +283,7 @@ fn trap_9_flipped_byte_in_earlier_flush_is_detected() {
     }
 }
 
-/// fjall would take it for one that is in the tables, if these end with the one before it, and leave it out.
+/// fjall could skip such a batch as already written to its tables.
 #[test]
 fn trap_9_repeated_sequence_number_is_detected() {
     let (_bench, _, mut bytes, [first, second, third]) = three_flushes();

@@ -1,4 +1,4 @@
-//! A group's rows out of one store and into another, with the death of the process between any two steps.
+//! Tests of snapshot export and import, with a crash between any two steps.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -50,12 +50,12 @@ fn sender() -> TestStore {
     bench
 }
 
-/// Steps of an install; after each one the process may die.
+/// Imports a snapshot, calling `step` at each possible crash point.
 fn import(from: &Store, to: &Store, step: impl FnMut(&str)) -> Result<(), StoreError> {
     import_as(2, from, to, step)
 }
 
-/// The same into a replica that the log and the metadata call so.
+/// Imports a snapshot into the replica with this log ID.
 fn import_as(
     replica: u32,
     from: &Store,
@@ -85,7 +85,7 @@ fn import_as(
     Ok(())
 }
 
-/// What a start finds in a copy of the directory as it is now.
+/// Opens a copy of the directory to see what a restart would find.
 fn inspect_copy(dir: &Path, clean: bool) -> (u64, Vec<String>, usize) {
     let copy = TempDir::new().unwrap();
     let done = std::process::Command::new("cp")
@@ -154,7 +154,7 @@ fn import_is_atomic_across_crashes() {
     });
     outcome.unwrap();
     assert!(steps > 50, "{steps}");
-    // In the same life: the group is asked for again, the others go on.
+    // Without a restart, reload the group. Other groups are unaffected.
     let store = receiver.store();
     let mut rows = store.group(2).unwrap();
     assert_eq!(contents(&mut rows), new);
@@ -173,7 +173,7 @@ fn import_is_atomic_across_crashes() {
     receiver.crash();
     assert_eq!(contents(&mut receiver.groups[1]), after);
     assert_eq!(contents(&mut receiver.groups[0]), other);
-    // And once more over it.
+    // Import a second snapshot over the first.
     import(sender.store(), receiver.store(), |_| {}).unwrap();
     receiver.crash();
     assert_eq!(contents(&mut receiver.groups[1]), new);
@@ -280,7 +280,7 @@ fn an_export_does_not_see_what_comes_later() {
     assert!(export.segments.contains(&5) && export.body_bytes >= 180);
 }
 
-/// Other threads look bodies up beside it: what they find is of the rows that are the group's, under whatever slot.
+/// Body lookups from other threads see only the group's current rows, whatever their key prefix.
 #[test]
 fn bodies_are_found_after_a_snapshot_and_in_the_order_of_groups() {
     let sender = sender();
@@ -334,14 +334,15 @@ fn bodies_are_found_after_a_snapshot_and_in_the_order_of_groups() {
         from = (group, index + 1);
     }
     assert_eq!(paged, all);
-    // Copied whole, so counted whole, as where they were appended.
+    // Entries are copied whole, so they are counted whole, as on append.
     let live = receiver.store().segments_live()[&77];
     assert_eq!(live.count, sent.len() as u64);
     assert_eq!(live.bytes, 100 * sent.len() as u64);
 }
 
-/// The rows of a flush are visible before the store is told that they are durable: an export in between would pin the
-/// segments of the flush before, and a body that was moved could be recycled while it is sent.
+/// The rows of a flush are visible before the store is told that they are durable: an export in
+/// between would pin the segments of the flush before, and a body that was moved could be recycled
+/// while it is sent.
 #[test]
 fn nothing_is_exported_while_a_flush_is_under_way() {
     let mut sender = sender();
@@ -369,7 +370,7 @@ fn nothing_is_exported_while_a_flush_is_under_way() {
     sender.finish(flush);
 }
 
-/// A node that closes while the rows of a replica are removed must let go of the store, and the rest goes the next time.
+/// A sweep must release the store on shutdown and finish after the next startup.
 #[test]
 fn cancelled_sweep_resumes() {
     let mut bench = TestStore::new(1);

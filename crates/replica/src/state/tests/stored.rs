@@ -1,4 +1,4 @@
-//! What a table knows of fjall's keys hides no row, and follows what is flushed.
+//! Tests that the tracked fjall key range hides no row and follows flushes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ fn skips_fjall_for_new_and_leading_deleted_keys() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
 
-    /// Also between freeze and write, and between write and thaw.
+    /// Includes reads between freeze and write, and between write and thaw.
     #[test]
     fn reads_find_every_row_at_each_stage_of_a_flush(steps in vec((0..10_u8, 0..8_u64), 1..400)) {
         let bench = TestStore::new(0);

@@ -1,4 +1,4 @@
-//! From the schema to the queue's types.
+//! Conversions from protobuf to the queue's types.
 
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ pub(super) fn item(it: Option<v1::ItemRef>) -> Result<ItemId, WireError> {
     })
 }
 
-/// 0 stands for none.
+/// Converts a timestamp, treating 0 as `None`.
 fn optional(ms: u64) -> Option<Timestamp> {
     (ms != 0).then_some(Timestamp(ms))
 }
@@ -133,7 +133,7 @@ fn append(it: v1::AppendCommand) -> Result<Append, WireError> {
     })
 }
 
-/// What can be represented is taken: sizes are the business of the door, not of the log.
+/// Converts message metadata without checking size limits, which request validation enforces.
 pub(super) fn message(it: v1::MessageFacts) -> Result<MessageFacts, WireError> {
     let priority = i8::try_from(it.priority)
         .map_err(|_| field_error("priority", "is not between -9 and 9"))?;

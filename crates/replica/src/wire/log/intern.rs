@@ -1,11 +1,13 @@
-//! Shared copies of the strings that most entries have in common: tenants, classes, destinations, node names.
+//! Shared copies of the strings that most entries have in common: tenants, classes, destinations,
+//! node names.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 
 use mail::Destination;
 
-/// Slots a thread and kind: enough for the busy destinations of a node, and 64 KiB at the most with their text.
+/// Cache slots per thread and string type. Enough for a node's busy destinations, and at most 64
+/// KiB including the strings.
 const SLOTS: usize = 512;
 
 /// Longer texts are rarely repeated and would hold memory.
@@ -16,7 +18,8 @@ thread_local! {
     static DESTINATIONS: RefCell<Vec<Option<Destination>>> = RefCell::new(vec![None; SLOTS]);
 }
 
-/// A direct-mapped cache: a colliding text takes the slot over, so memory is bounded and there is nothing to evict.
+/// A direct-mapped cache: a colliding text takes the slot over, so memory is bounded and there is
+/// nothing to evict.
 fn shared<T: Clone>(
     slots: &RefCell<Vec<Option<T>>>,
     text: &str,
@@ -36,7 +39,8 @@ fn shared<T: Clone>(
     fresh
 }
 
-/// FNV-1a: these texts are short, and the worst that a chosen collision does is to cost an allocation.
+/// FNV-1a: these texts are short, and the worst that a chosen collision does is to cost an
+/// allocation.
 fn slot_of(text: &str) -> usize {
     let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |h, b| {
         (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3)

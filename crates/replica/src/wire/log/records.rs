@@ -11,10 +11,11 @@ use queue::{Record, RecordBatch, RecordWrite, Timestamp};
 
 use super::{CONTEXT_MAX, WireError};
 
-/// Octets of an encoded command; the rest of an entry's context is its version, time and framing.
+/// Maximum size of an encoded command in bytes. The rest of the context holds the version, time and
+/// framing.
 const COMMAND_MAX: usize = CONTEXT_MAX - 64;
 
-/// Octets of tags, lengths and numbers around one write's key and value, at most.
+/// Maximum bytes of tags, lengths and numbers around one write's key and value.
 const WRITE_FRAMING: usize = 32;
 
 const _: () = assert!(RECORD_WRITE_BYTES_MAX + RECORD_WRITES_MAX * WRITE_FRAMING < COMMAND_MAX);
@@ -48,7 +49,7 @@ pub(super) fn from_wire(command: v1::RecordsCommand) -> Result<RecordBatch, Wire
     })
 }
 
-/// A record as clients get it.
+/// Converts a record to protobuf for clients.
 pub fn record_to_wire(key: Bytes, record: &Record) -> v1::Record {
     v1::Record {
         key,

@@ -1,4 +1,4 @@
-//! Round trips of every command, the door's refusals, and entries that must stop a replica.
+//! Tests of command round trips, request validation and entries that must halt a replica.
 
 use std::sync::Arc;
 
@@ -66,7 +66,8 @@ fn message() -> impl Strategy<Value = MessageFacts> {
                 origin,
                 arrived,
             )| {
-                // The later fields follow from the others: there and not there, in all combinations.
+                // The later fields follow from the others: there and not there, in all
+                // combinations.
                 let owner = Owner {
                     tenant: tenant.clone(),
                     class: class.clone(),

@@ -1,4 +1,4 @@
-//! From the queue's types to the schema.
+//! Conversions from the queue's types to protobuf.
 
 use bytes::Bytes;
 use mail::Ulid;
@@ -73,7 +73,7 @@ pub(super) fn item(id: &ItemId) -> v1::ItemRef {
     }
 }
 
-/// 0 stands for none: cluster time begins with the epoch.
+/// Encodes `None` as 0, which is unambiguous because cluster time counts from the Unix epoch.
 fn optional(at: Option<Timestamp>) -> u64 {
     at.map_or(0, |at| at.0)
 }

@@ -1,6 +1,7 @@
-//! What an edge may send. Checked once, before the proposal; `apply` and the rows rely on it.
+//! Validates append requests from edge nodes once, before they are proposed. `apply` and the row
+//! encoding rely on this.
 //!
-//! The limits of the short texts together keep a message's row below `state::ROW_MAX`.
+//! Together, the string limits keep a message's row below `state::ROW_MAX`.
 
 use bytes::Bytes;
 use mail::notify::{ENVID_BYTES_MAX, ORCPT_BYTES_MAX};
@@ -11,44 +12,45 @@ use queue::{MessageFacts, RECIPIENTS_PER_ITEM_MAX};
 
 use super::{CONTEXT_MAX, WireError, from_wire};
 
-/// What the leader adds to the facts (times, grants, framing), octets.
+/// Context bytes reserved for the leader's additions (times, lease grants, framing).
 const CONTEXT_RESERVE: usize = 16 * 1024;
 
-/// Octets of a tenant or class: both are Kubernetes names (RFC 1123 labels).
+/// Maximum bytes in a tenant or class. Both are Kubernetes names (RFC 1123 labels).
 pub const LABEL_MAX: usize = 63;
 
-/// Octets of a destination: RFC 5321 4.5.3.1.2 limits a domain to 255.
+/// Maximum bytes in a destination. RFC 5321 4.5.3.1.2 limits a domain to 255.
 pub const DESTINATION_MAX: usize = 255;
 
-/// Octets of an address: RFC 5321 4.5.3.1 limits the local part to 64 and the domain to 255.
+/// Maximum bytes in an address. RFC 5321 4.5.3.1 limits the local part to 64 and the domain to 255.
 pub const ADDRESS_MAX: usize = 64 + 1 + 255;
 
-/// Octets of Origin's Message-ID.
+/// Maximum bytes in the recorded Message-ID.
 pub const MESSAGE_ID_MAX: usize = 250;
 
-/// Octets of the sender's own tag.
+/// Maximum bytes in the sender-supplied tag.
 pub const TAG_MAX: usize = 128;
 
-/// Octets of the sender's own data.
+/// Maximum bytes of sender-supplied metadata.
 pub const META_MAX: usize = 512;
 
-/// Octets of a host's, node's or principal's name.
+/// Maximum bytes in a host, node or principal name.
 pub const NAME_MAX: usize = 255;
 
-/// Octets of the other words of an origin (address, listener, TLS version and cipher) and of a traceparent (55).
+/// Maximum bytes in the other origin fields (address, listener, TLS version and cipher) and in a
+/// traceparent (which has 55).
 pub const WORD_MAX: usize = 64;
 
-/// Octets of the reason for which an item begins Held.
+/// Maximum bytes in the hold reason of a queue item that starts out held.
 pub const HOLD_MAX: usize = 200;
 
-/// Body in the entry itself up to this size, octets; above it comes in chunks of at most this size. A Raft message
-/// holds a few of them, and a bigger one would hold up the small mail behind it.
+/// Maximum size in bytes of an inline body, and of each chunk of a larger one. A Raft message holds
+/// a few of these; larger parts would delay small mail.
 pub const BODY_PART_MAX: u64 = 1024 * 1024;
 
-/// Chunks of a body: its message's row names each.
+/// Maximum chunks per body. The message's row lists each one.
 pub const CHUNKS_MAX: u32 = 256;
 
-/// Extreme of a priority, either way (RFC 6710).
+/// Maximum absolute value of a priority (RFC 6710).
 pub const PRIORITY_MAX: i32 = 9;
 
 fn field_error(field: &'static str, problem: impl Into<String>) -> WireError {
@@ -58,7 +60,8 @@ fn field_error(field: &'static str, problem: impl Into<String>) -> WireError {
     }
 }
 
-/// NUL and line ends have no place in any of these, and a key in the metadata store ends its texts with NUL.
+/// Checks a string's length and rejects NUL, CR and LF. Metadata store keys use NUL as a
+/// terminator.
 fn check_text(field: &'static str, value: &str, max: usize) -> Result<(), WireError> {
     if value.len() > max {
         return Err(field_error(
@@ -79,11 +82,12 @@ fn check_required_text(field: &'static str, value: &str, max: usize) -> Result<(
     check_text(field, value, max)
 }
 
-/// Checks an append, and takes it apart into facts and body. The body is checked against its digest, so damage
-/// between the edge and here is found before anything is promised.
+/// Validates an append request and splits it into metadata and body. The body is verified against
+/// its digest, so corruption in transit is caught before the message is acknowledged.
 ///
 /// # Errors
-/// [`WireError::Field`] names the field and the limit: answer `APPEND_OUTCOME_INVALID` with its text.
+/// [`WireError::Field`] names the field and the limit. Respond with `APPEND_OUTCOME_INVALID` and
+/// its text.
 pub fn facts_from_append(append: v1::AppendMessage) -> Result<(MessageFacts, Bytes), WireError> {
     let facts = append
         .facts
@@ -107,7 +111,7 @@ pub fn facts_from_append(append: v1::AppendMessage) -> Result<(MessageFacts, Byt
     Ok((facts, append.body))
 }
 
-/// Checks a part of a big body and gives its message.
+/// Validates a body chunk and returns its message ID.
 ///
 /// # Errors
 /// [`WireError::Field`], as in [`facts_from_append`].

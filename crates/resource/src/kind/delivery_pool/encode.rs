@@ -12,13 +12,15 @@ use crate::smart_host;
 use crate::target::qualified_name;
 use crate::validate::{bounded, parse_domain, parse_secret_name};
 
-/// Entries of `mtaStsExceptions`. Even the longest names then fit in an applied pool's document.
+/// Maximum entries in `mtaStsExceptions`, so that even the longest names fit in an applied pool's
+/// document.
 const MTA_STS_EXCEPTIONS_MAX: usize = 100;
 
-/// What a DeliveryPool says of each of its nodes: its settings, and the smart hosts in order. Their Secrets are of the pool's namespace.
+/// Validates a DeliveryPool and returns its node settings and smart hosts, in order. Secrets are
+/// resolved in `namespace`.
 ///
 /// # Errors
-/// Everything that is wrong with it.
+/// Returns all validation errors.
 pub fn delivery_pool(
     namespace: &str,
     spec: &DeliveryPoolSpec,

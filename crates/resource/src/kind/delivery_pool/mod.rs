@@ -35,7 +35,7 @@ use tls::{Dane, MtaSts};
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct DeliveryPoolSpec {
-    /// The cluster that it belongs to.
+    /// The RelayCluster that this pool belongs to.
     #[cfg_attr(feature = "kube", schemars(extend("x-kubernetes-validations" = [crate::schema::cluster_ref_rule()])))]
     pub cluster_ref: ClusterRef,
     /// Number of nodes.
@@ -64,12 +64,13 @@ pub struct DeliveryPoolSpec {
     /// Limits of all nodes of the pool together, to all next hops. Mail beyond a limit waits.
     #[serde(skip_serializing_if = "SharedLimitsSpec::is_none")]
     pub pool_limits: SharedLimitsSpec,
-    /// How long a node waits for next hops.
+    /// Timeouts for connections to next hops.
     pub timeouts: Timeouts,
-    /// How long a leaving node waits for its transactions, seconds.
+    /// How long a terminating node waits for its transactions, in seconds.
     #[cfg_attr(feature = "kube", schemars(range(min = 10, max = 1800)))]
     pub drain_seconds: u32,
-    /// Settings that are added to the pods; each field replaces that of the RelayCluster's `template`.
+    /// Settings that are added to the pods; each field replaces that of the RelayCluster's
+    /// `template`.
     pub template: Template,
 }
 
@@ -92,7 +93,7 @@ impl Default for DeliveryPoolSpec {
 }
 
 impl DeliveryPoolSpec {
-    /// Its smart hosts, in whichever field they are written.
+    /// Returns the smart hosts from both `smartHosts` and `smartHost`.
     pub fn smart_hosts(&self) -> impl Iterator<Item = &SmartHostSpec> {
         self.egress
             .smart_hosts
@@ -100,7 +101,7 @@ impl DeliveryPoolSpec {
             .chain(&self.egress.smart_host)
     }
 
-    /// Its own `caSecretName` and those of its smart hosts.
+    /// Returns the `caSecretName` values of the pool and its smart hosts.
     pub fn ca_secrets(&self) -> impl Iterator<Item = &str> {
         let of_hosts = self
             .smart_hosts()
@@ -108,7 +109,7 @@ impl DeliveryPoolSpec {
         of_hosts.chain(self.egress.ca_secret_name.as_deref())
     }
 
-    /// The same for programs that are older than `poolLimits`, which refuse a file that has the field.
+    /// Returns a copy without `poolLimits`, for older nodes that reject the field.
     #[must_use]
     pub fn without_pool_limits(&self) -> DeliveryPoolSpec {
         DeliveryPoolSpec {
@@ -132,13 +133,13 @@ pub struct Egress {
     pub hostname: Option<String>,
     /// All mail that has no inbound target goes to this host instead of by MX.
     pub smart_host: Option<SmartHostSpec>,
-    /// The same with several hosts in order: each takes the mail that those before it do not take, because they are down or refuse
-    /// us. In the place of `smartHost`.
+    /// An ordered list of smart hosts, instead of `smartHost`. Mail fails over to the next host if
+    /// one is down or rejects the relay.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "kube", schemars(length(max = 4)))]
     pub smart_hosts: Vec<SmartHostSpec>,
-    /// Addresses of next hops that mail is sent to: any, or IPv4 only. Large receivers refuse IPv6 senders whose address has no
-    /// name in the DNS.
+    /// IP versions used to reach next hops: any, or IPv4 only. Large receivers reject IPv6 senders
+    /// without reverse DNS.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ip_family: Option<IpFamily>,
     /// A Secret of the same namespace whose `ca.crt` holds CAs, or servers' own certificates, in
@@ -189,24 +190,24 @@ pub struct EgressProxy {
     pub no_proxy: Vec<String>,
 }
 
-/// Addresses of next hops that mail is sent to: any, or IPv4 only. Large receivers refuse IPv6 senders whose address has no name in
-/// the DNS.
+/// IP versions used to reach next hops: any, or IPv4 only. Large receivers reject IPv6 senders
+/// without reverse DNS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum IpFamily {
     /// IPv4 and IPv6; also when the field is absent.
     Any,
-    /// IPv4 only. Mail for a host that has none waits.
+    /// IPv4 only. Mail for a host without an IPv4 address is deferred.
     #[serde(rename = "IPv4")]
     Ipv4,
 }
 
-/// Bounds for each delivery node.
+/// Limits of each delivery node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct DeliveryLimits {
-    /// Open connections in all.
+    /// Maximum open connections in total.
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 10000)))]
     pub connections: u32,
     /// Open connections to one site: all destinations with the same MX hosts count together.
@@ -227,7 +228,7 @@ impl Default for DeliveryLimits {
     }
 }
 
-/// How long a node waits for next hops.
+/// Timeouts for connections to next hops.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
@@ -238,7 +239,8 @@ pub struct Timeouts {
     /// Timeout of the greeting and of each reply, seconds (RFC 5321 section 4.5.3.2: five minutes).
     #[cfg_attr(feature = "kube", schemars(range(min = 10, max = 3600)))]
     pub reply_seconds: u32,
-    /// Timeout of the reply to the final dot, seconds (RFC 5321 section 4.5.3.2.6: at least ten minutes).
+    /// Timeout of the reply to the final dot, seconds (RFC 5321 section 4.5.3.2.6: at least ten
+    /// minutes).
     #[cfg_attr(feature = "kube", schemars(range(min = 600, max = 3600)))]
     pub final_reply_seconds: u32,
 }
@@ -253,18 +255,19 @@ impl Default for Timeouts {
     }
 }
 
-/// What the operator saw of a delivery pool.
+/// Observed state of a delivery pool.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct DeliveryPoolStatus {
-    /// Generation of the spec that was looked at last.
+    /// Most recently observed generation of the spec.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
     /// Generation of the RelayCluster that this status takes into account.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_cluster_generation: Option<i64>,
-    /// Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, CredentialsReady, Programmed.
+    /// Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, CredentialsReady,
+    /// Programmed.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::conditions"))]
     pub conditions: Vec<Condition>,
     /// Number of pods.

@@ -1,4 +1,4 @@
-//! Which statements of receivers about TLS a delivery node obeys.
+//! Which receiver TLS policies (MTA-STS, DANE) a delivery node enforces.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum MtaSts {
-    /// They are. Nodes fetch them over HTTPS, on port 443.
+    /// Policies are enforced. Nodes fetch them over HTTPS, on port 443.
     #[default]
     Enabled,
-    /// They are not looked for.
+    /// Policies are not looked up.
     Disabled,
 }
 
@@ -17,15 +17,15 @@ pub enum MtaSts {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum Dane {
-    /// They are not looked for.
+    /// TLSA records are not looked up.
     #[default]
     Disabled,
-    /// They are, where the name servers say that they are signed. Only for name servers that validate DNSSEC, on a path that nobody can
-    /// tamper with.
+    /// TLSA records are enforced if the resolver reports them as signed. Use only with a
+    /// DNSSEC-validating resolver on a trusted network path.
     TrustResolver,
 }
 
-/// What has its default is not written: programs that are older than a field refuse a file that has it.
+/// Defaults are not serialized, because older nodes reject a file with an unknown field.
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

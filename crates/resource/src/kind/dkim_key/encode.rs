@@ -1,29 +1,31 @@
-//! A DKIM key on its way to the delivery nodes.
+//! Encodes a DKIM key as a document for delivery nodes.
 
 use crate::document::{Audience, Document, DocumentKey, DocumentKind, KeyBody};
 use crate::encode::ResourceId;
 use crate::kind::DkimAlgorithm;
 use crate::seal::Sealed;
 
-/// A DKIM key that nodes get.
+/// Metadata of a DKIM key distributed to nodes.
 #[derive(Clone, Debug)]
 pub struct DkimKeyInfo<'a> {
     /// Lower-case A-label.
     pub domain: &'a str,
     /// The record is at `<selector>._domainkey.<domain>`.
     pub selector: &'a str,
-    /// How it signs.
+    /// The signature algorithm.
     pub algorithm: DkimAlgorithm,
-    /// It signs; else it is only sent ahead.
+    /// The key is used for signing. Otherwise it is only distributed in advance.
     pub active: bool,
-    /// The domain's RelayDomain names smart hosts. Delivery nodes that do not know them then find no key, and let its mail wait.
+    /// The domain has smart hosts. Delivery nodes without smart host support then find no key and
+    /// defer its mail.
     pub has_smart_hosts: bool,
 }
 
-/// Stands in the place of a domain whose mail older programs must not send. The name `invalid` is reserved, and no domain can be there.
+/// Placeholder for a domain whose mail older nodes must not send. The `invalid` TLD is reserved, so
+/// it matches no real domain.
 const PLACEHOLDER_DOMAIN: &str = "smart-hosts.invalid";
 
-/// A DKIM key's document: only delivery nodes get it, and only they can open it.
+/// Builds a DKIM key's document. Only delivery nodes receive it and can unseal it.
 pub fn dkim_key(of: ResourceId<'_>, key: &DkimKeyInfo<'_>, sealed: Sealed) -> Document {
     let (domain, domain_with_smart_hosts) = match key.has_smart_hosts {
         true => (PLACEHOLDER_DOMAIN, key.domain),

@@ -13,23 +13,24 @@ use crate::validate::{
     parse_quantity,
 };
 
-/// Smallest message size that may be asked for: RFC 5321 section 4.5.3.1.7 asks for 64K octets.
+/// Minimum configurable message size. RFC 5321 section 4.5.3.1.7 requires 64 KiB.
 const MESSAGE_SIZE_MIN: u64 = 64 << 10;
-/// Largest message size that may be asked for: the queue takes 256 chunks of a message, of 1 MiB each, and an edge needs
-/// the freedom to send many of them before they are full.
+/// Maximum configurable message size. The queue takes 256 chunks of 1 MiB per message, and an edge
+/// must be able to send many of them partly filled.
 const MESSAGE_SIZE_MAX: u64 = 128 << 20;
-/// Networks of proxies: far more than anybody has in front of one pool, and few enough to be looked through at each connection.
+/// Maximum trusted proxy networks: ample for one pool, and few enough to scan at each connection.
 const PROXY_NETWORKS_MAX: usize = 64;
-/// Longest pause before the greeting: clients wait five minutes for it (RFC 5321 section 4.5.3.2.1), people do not.
+/// Maximum greeting delay in seconds. Clients wait five minutes (RFC 5321 section 4.5.3.2.1), but
+/// people do not.
 const GREETING_PAUSE_MAX: u32 = 60;
 
-/// Networks of old devices for one listener.
+/// Maximum cleartext login networks per listener.
 const CLEAR_NETWORKS_MAX: usize = 16;
 
-/// What an EdgePool says of each of its nodes.
+/// Validates an EdgePool and returns its node settings.
 ///
 /// # Errors
-/// Everything that is wrong with it.
+/// Returns all validation errors.
 pub fn edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<FieldError>> {
     let mut check = Validator::default();
     let limits = &spec.limits;

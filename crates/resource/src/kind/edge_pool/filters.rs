@@ -1,16 +1,20 @@
-//! What an edge asks before it takes mail: milters, and DNS block lists.
+//! Filters that an edge applies before accepting mail: milters and DNS block lists.
 
 use serde::{Deserialize, Serialize};
 
-/// Milters of one pool. Sites run two or three (spam, viruses, signatures), and each adds to the time that a client waits.
+/// Maximum milters per pool. Sites run two or three (spam, viruses, signatures), and each adds
+/// latency.
 pub(crate) const MILTERS_MAX: usize = 8;
-/// Longest timeout of a milter, seconds: half of what a client waits for the reply to a message (RFC 5321 section 4.5.3.2.6).
+/// Longest timeout of a milter, seconds: half of what a client waits for the reply to a message
+/// (RFC 5321 section 4.5.3.2.6).
 pub(crate) const MILTER_SECONDS_MAX: u32 = 300;
-/// Block lists of one pool. Each costs a question to the DNS for every new client; few sites ask more than five.
+/// Maximum block lists per pool. Each costs a DNS query per new client, and few sites use more than
+/// five.
 pub(crate) const BLOCK_LISTS_MAX: usize = 16;
-/// Answers that are named for one block list; the large lists have about ten.
+/// Maximum configured answers per block list. Large lists have about ten.
 pub(crate) const ANSWERS_MAX: usize = 64;
-/// Octets of a block list's zone: the 32 labels of an IPv6 address must fit before it (RFC 5782 section 2.4).
+/// Maximum length of a block list's zone, leaving room for the 32 labels of an IPv6 address
+/// (RFC 5782 section 2.4).
 pub(crate) const ZONE_OCTETS_MAX: usize = crate::validate::DOMAIN_BYTES_MAX - 64;
 
 /// A mail filter that speaks the milter protocol.
@@ -18,22 +22,23 @@ pub(crate) const ZONE_OCTETS_MAX: usize = crate::validate::DOMAIN_BYTES_MAX - 64
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct MilterSpec {
-    /// Its name in logs and metrics, a DNS label.
+    /// The milter's name in logs and metrics, a DNS label.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::label"))]
     pub name: String,
-    /// Where it listens: `HOST:PORT`, or `unix:/PATH`.
+    /// The milter's address: `HOST:PORT` or `unix:/PATH`.
     #[cfg_attr(
         feature = "kube",
         schemars(schema_with = "crate::schema::milter_address")
     )]
     pub address: String,
-    /// Which mail it sees.
+    /// Which mail the milter receives.
     #[serde(default)]
     pub mail: MilterMail,
-    /// What happens to a message when the milter cannot be reached, is too slow, or breaks the protocol.
+    /// What happens to a message when the milter cannot be reached, is too slow, or breaks the
+    /// protocol.
     #[serde(default)]
     pub on_failure: MilterFailure,
-    /// How long it may take for one message, seconds.
+    /// Timeout per message, in seconds.
     #[serde(default = "milter_seconds")]
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = MILTER_SECONDS_MAX)))]
     pub timeout_seconds: u32,
@@ -59,11 +64,11 @@ pub enum MilterFailure {
     /// The client is told to try again later.
     #[default]
     Defer,
-    /// It is taken without this milter.
+    /// The message is accepted without this milter.
     Accept,
-    /// It is refused for good.
+    /// The message is rejected permanently.
     Reject,
-    /// It is taken, and held in the queue until somebody releases it.
+    /// The message is accepted and held in the queue until it is released.
     Hold,
 }
 
@@ -72,18 +77,18 @@ pub enum MilterFailure {
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct BlockListSpec {
-    /// Its zone, like `zen.spamhaus.org`.
+    /// The list's DNS zone, like `zen.spamhaus.org`.
     #[cfg_attr(
         feature = "kube",
         schemars(schema_with = "crate::schema::host_name"),
         schemars(extend("maxLength" = ZONE_OCTETS_MAX))
     )]
     pub zone: String,
-    /// What happens to the mail of a client that it lists.
+    /// The action for mail from a listed client.
     #[serde(default)]
     pub action: BlockListAction,
-    /// Answers that mean that a client is listed. Absent: all of 127.0.0.0/8, except 127.0.0.1 and 127.255.255.0/24, with which lists
-    /// report errors.
+    /// Answers that mean that a client is listed. Absent: all of 127.0.0.0/8, except 127.0.0.1 and
+    /// 127.255.255.0/24, with which lists report errors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",
@@ -93,14 +98,14 @@ pub struct BlockListSpec {
     pub answers: Vec<String>,
 }
 
-/// What happens to the mail of a client that a block list has.
+/// The action for mail from a listed client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum BlockListAction {
-    /// It is refused.
+    /// The mail is rejected.
     #[default]
     Reject,
-    /// It is taken, and its header says that the client is listed.
+    /// The mail is accepted, with a header field that names the list.
     Mark,
 }
 

@@ -14,7 +14,7 @@ use crate::kind::issuer_ref::IssuerRef;
 use extension::SmtpExtension;
 use filters::{BlockListSpec, MilterSpec};
 
-/// A pool of nodes at the edge.
+/// A pool of edge nodes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(
     feature = "kube",
@@ -42,21 +42,23 @@ use filters::{BlockListSpec, MilterSpec};
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct EdgePoolSpec {
-    /// The cluster that it belongs to.
+    /// The RelayCluster that this pool belongs to.
     #[cfg_attr(feature = "kube", schemars(extend("x-kubernetes-validations" = [crate::schema::cluster_ref_rule()])))]
     pub cluster_ref: ClusterRef,
     /// Number of nodes.
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 500)))]
     pub replicas: i32,
-    /// Ports that mail is accepted on. Needed on Kubernetes; elsewhere the program's flags say where it listens.
+    /// Ports that mail is accepted on. Needed on Kubernetes; elsewhere the program's flags say
+    /// where it listens.
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 8)),
         schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))
     )]
     pub listeners: Vec<Listener>,
-    /// Whether a pool without another certificate offers STARTTLS to every client with a self-signed one; otherwise it does so only where
-    /// accounts log in. Absent: true, unless the pool already runs without a certificate. Kubernetes only.
+    /// Whether a pool without another certificate offers STARTTLS to every client with a
+    /// self-signed one; otherwise it does so only where accounts log in. Absent: true, unless the
+    /// pool already runs without a certificate. Kubernetes only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub self_signed_certificate: Option<bool>,
     /// The Service in front of the pool.
@@ -64,25 +66,25 @@ pub struct EdgePoolSpec {
     /// Where clients' addresses come from.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub client_address: Option<ClientAddress>,
-    /// Proxies that say in a PROXY protocol header for whom they connect.
+    /// Trusted proxies that send PROXY protocol headers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy_protocol: Option<ProxyProtocol>,
-    /// Name in the banner, in EHLO's answer and in trace headers. Absent: the RelayCluster's `hostname`, and without one
-    /// `<pool>-edge.<namespace>.svc`.
+    /// Name in the banner, in EHLO's answer and in trace headers. Absent: the RelayCluster's
+    /// `hostname`, and without one `<pool>-edge.<namespace>.svc`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::host_name"))]
     pub hostname: Option<String>,
-    /// Who gets the mail to `Postmaster`, and to `postmaster@` the hostname, which every mail server must take (RFC 5321
-    /// section 4.5.1). Absent: it is refused.
+    /// Address that receives mail to `Postmaster` and to `postmaster@` the hostname, which every
+    /// mail server must accept (RFC 5321 section 4.5.1). Absent: such mail is rejected.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::address"))]
     pub postmaster: Option<String>,
-    /// How long a client is kept waiting for the greeting, seconds; one that talks in this time is no mail server and is
-    /// refused. 0: nobody waits, and nobody is refused for that.
+    /// Delay before the greeting, in seconds. A client that talks during the delay is rejected. 0
+    /// disables both the delay and the check.
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 60)))]
     pub greeting_pause_seconds: u32,
-    /// Extensions of SMTP that are not offered in the answer to EHLO, for clients that stumble over one. Without 8BITMIME there is no
-    /// SMTPUTF8.
+    /// SMTP extensions to omit from the EHLO reply, for clients that mishandle them. Disabling
+    /// 8BITMIME also disables SMTPUTF8.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",
@@ -90,12 +92,13 @@ pub struct EdgePoolSpec {
         schemars(extend("x-kubernetes-list-type" = "set"))
     )]
     pub disabled_extensions: Vec<SmtpExtension>,
-    /// Name under which nodes write Authentication-Results (the authserv-id of RFC 8601), and which mail servers behind the relay trust.
-    /// Absent: the name in the banner.
+    /// Name under which nodes write Authentication-Results (the authserv-id of RFC 8601), and which
+    /// mail servers behind the relay trust. Absent: the name in the banner.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::host_name"))]
     pub authentication_id: Option<String>,
-    /// Mail filters, such as rspamd and ClamAV, that are asked in this order before a message is accepted.
+    /// Mail filters, such as rspamd and ClamAV, that run in this order before a message is
+    /// accepted.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",
@@ -109,25 +112,26 @@ pub struct EdgePoolSpec {
     pub block_lists: Vec<BlockListSpec>,
     /// Limits of each node of the pool.
     pub limits: EdgeLimits,
-    /// How long a leaving node waits for its SMTP sessions, seconds.
+    /// How long a terminating node waits for its SMTP sessions, in seconds.
     #[cfg_attr(feature = "kube", schemars(range(min = 5, max = 3600)))]
     pub drain_seconds: u32,
-    /// What a leaving node does before `drainSeconds` begin.
+    /// Shutdown behaviour before `drainSeconds` starts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<drain::Drain>,
-    /// Settings that are added to the pods; each field replaces that of the RelayCluster's `template`.
+    /// Settings that are added to the pods; each field replaces that of the RelayCluster's
+    /// `template`.
     pub template: Template,
 }
 
 impl EdgePoolSpec {
-    /// The Service hands connections on with the addresses that they came to it with.
+    /// Returns true if the Service preserves client source addresses.
     pub fn source_address_is_reliable(&self) -> bool {
         self.service.type_ == ServiceType::ClusterIP
             || self.service.external_traffic_policy == TrafficPolicy::Local
     }
 
-    /// Where clients' addresses come from, as far as it is stated. `externalTrafficPolicy: Cluster` replaces that of every
-    /// connection, whatever is stated of connections.
+    /// Returns the effective client address source, if configured. `externalTrafficPolicy: Cluster`
+    /// rewrites source addresses, so it turns `Connection` or an absent value into `Unknown`.
     pub fn stated_client_address(&self) -> Option<ClientAddress> {
         match self.client_address {
             None | Some(ClientAddress::Connection) if !self.source_address_is_reliable() => {
@@ -163,27 +167,29 @@ impl Default for EdgePoolSpec {
     }
 }
 
-/// Where clients' addresses come from, against which the `networks` of RelayDomains are held. Absent outside of Kubernetes:
-/// `Connection`. Absent on Kubernetes: `networks` permit nobody, and the condition SourceAddressReliable says so; docs/upgrade.md
-/// describes pools that are older than this field.
+/// Source of the client addresses that are matched against the `networks` of RelayDomains. Absent
+/// outside Kubernetes: `Connection`. Absent on Kubernetes: `networks` permit no client, and the
+/// condition SourceAddressReliable says so; docs/upgrade.md describes pools that are older than
+/// this field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum ClientAddress {
-    /// From the connection: nothing in front of the pool replaces them. A trusted proxy's header is taken too.
+    /// The connection's source address, which nothing in front of the pool rewrites. A trusted
+    /// proxy's header is also used.
     Connection,
     /// From the PROXY protocol headers of trusted proxies only.
     ProxyProtocol,
-    /// From nowhere: `networks` permit nobody.
+    /// Client addresses are unknown, so `networks` permit no client.
     Unknown,
 }
 
-/// Proxies that say in a PROXY protocol header, version 1 or 2, for whom they connect.
+/// Trusted proxies that send a PROXY protocol header, version 1 or 2.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct ProxyProtocol {
-    /// Networks of proxies, as CIDR, never /0. Each connection from there must begin with a header, on every listener, and is
-    /// closed without one. A proxy's own address is no client's: `networks` never permit it.
+    /// Networks of proxies, as CIDR, never /0. On every listener, a connection from these networks
+    /// must start with a header or is closed. A proxy's own address never matches `networks`.
     #[cfg_attr(
         feature = "kube",
         schemars(schema_with = "crate::schema::networks::<64>")
@@ -221,8 +227,8 @@ pub struct Listener {
     /// Whether clients log in. Absent: `Off` for SMTP, else `Optional`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub auth: Option<AuthUse>,
-    /// Networks of old devices that know no TLS and may log in without it, as CIDR. Anybody on the way reads their passwords, so
-    /// only private networks can be named.
+    /// Networks of legacy devices that may log in without TLS, as CIDR. Their passwords are exposed
+    /// on the network, so only private networks are allowed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",
@@ -234,7 +240,7 @@ pub struct Listener {
 
 /// Ports below this one are kept by the system for privileged processes.
 const PRIVILEGED_BELOW: u16 = 1024;
-/// What a privileged port is raised by to be a pod's port: 25 becomes 2525.
+/// Offset added to a privileged port to get the container port: 25 becomes 2525.
 const PRIVILEGED_PORT_OFFSET: u16 = 2500;
 
 impl Listener {
@@ -247,12 +253,12 @@ impl Listener {
         self.container_port.unwrap_or(usual)
     }
 
-    /// The issuer that it names.
+    /// Returns the listener's cert-manager issuer, if any.
     pub fn issuer(&self) -> Option<&IssuerRef> {
         self.tls.as_ref()?.issuer_ref.as_ref()
     }
 
-    /// Encryption, as written or as the protocol means it.
+    /// Returns the configured TLS mode, or the protocol's default.
     pub fn tls_mode(&self) -> TlsMode {
         let usual = match self.protocol {
             ListenerProtocol::Submissions => TlsMode::Implicit,
@@ -261,7 +267,7 @@ impl Listener {
         self.tls.as_ref().and_then(|tls| tls.mode).unwrap_or(usual)
     }
 
-    /// Whether clients log in, as written or as the protocol means it.
+    /// Returns the configured AUTH policy, or the protocol's default.
     pub fn auth(&self) -> AuthUse {
         let usual = match self.protocol {
             ListenerProtocol::SMTP => AuthUse::Off,
@@ -271,21 +277,21 @@ impl Listener {
     }
 }
 
-/// Whether clients log in on a port. Absent: `Off` for SMTP, else `Optional`; on Kubernetes `Required`, except in pools that are older than
-/// this field.
+/// Whether clients log in on a port. Absent: `Off` for SMTP, else `Optional`; on Kubernetes
+/// `Required`, except in pools that are older than this field.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum AuthUse {
-    /// They cannot: `networks` of RelayDomains say who may send.
+    /// Logins are disabled. The `networks` of RelayDomains decide who may send.
     #[default]
     Off,
-    /// They may. Without a login `networks` say who may send.
+    /// Clients may log in. Without a login, `networks` decide who may send.
     Optional,
-    /// They must, before any mail.
+    /// Clients must log in before sending mail.
     Required,
 }
 
-/// What is spoken on a port.
+/// The protocol of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum ListenerProtocol {
@@ -293,7 +299,7 @@ pub enum ListenerProtocol {
     SMTP,
     /// From mail clients (RFC 6409).
     Submission,
-    /// From mail clients, TLS from the first octet (RFC 8314).
+    /// From mail clients, with implicit TLS (RFC 8314).
     Submissions,
 }
 
@@ -302,31 +308,34 @@ pub enum ListenerProtocol {
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct ListenerTls {
-    /// When. Absent: `Implicit` for Submissions, else `Optional`.
+    /// TLS mode. Absent: `Implicit` for Submissions, else `Optional`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mode: Option<TlsMode>,
-    /// Secrets of type kubernetes.io/tls, chosen by SNI; the first is the default. All listeners of a pool share theirs.
+    /// Secrets of type kubernetes.io/tls, chosen by SNI; the first is the default. All listeners of
+    /// a pool share theirs.
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 16), inner(length(min = 1, max = 253)))
     )]
     pub secret_names: Vec<String>,
-    /// Issuer from which cert-manager gets a certificate for the pool's hostname, which becomes the default. Kubernetes only.
+    /// Issuer from which cert-manager gets a certificate for the pool's hostname, which becomes the
+    /// default. Kubernetes only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub issuer_ref: Option<IssuerRef>,
 }
 
-/// When a port is encrypted.
+/// The TLS mode of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum TlsMode {
-    /// Never.
+    /// No TLS.
     Disabled,
-    /// When the client asks by STARTTLS.
+    /// STARTTLS is offered.
     Optional,
-    /// Mail is taken after STARTTLS only. On a public port 25 this breaks RFC 3207 section 4: for private ports.
+    /// Mail is accepted only after STARTTLS. For private ports: on a public port 25 this violates
+    /// RFC 3207 section 4.
     Required,
-    /// From the first octet.
+    /// TLS starts with the connection.
     Implicit,
 }
 
@@ -338,9 +347,11 @@ pub struct Service {
     /// Type of the Service.
     #[serde(rename = "type")]
     pub type_: ServiceType,
-    /// `Local` keeps the client's address, by which networks are recognised. Not written for ClusterIP.
+    /// `Local` keeps the client's address, by which networks are recognised. Not written for
+    /// ClusterIP.
     pub external_traffic_policy: TrafficPolicy,
-    /// Address families of the Service. Absent: `PreferDualStack` for a new Service; an existing one keeps its policy.
+    /// Address families of the Service. Absent: `PreferDualStack` for a new Service; an existing
+    /// one keeps its policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ip_family_policy: Option<IpFamilyPolicy>,
     /// `loadBalancerClass` of the Service.
@@ -355,7 +366,8 @@ pub struct Service {
     pub load_balancer_source_ranges: Vec<String>,
 }
 
-/// Address families of the Service. Absent: `PreferDualStack` for a new Service; an existing one keeps its policy.
+/// Address families of the Service. Absent: `PreferDualStack` for a new Service; an existing one
+/// keeps its policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum IpFamilyPolicy {
@@ -380,7 +392,7 @@ pub enum ServiceType {
     LoadBalancer,
 }
 
-/// Where a Service sends what comes from outside.
+/// How a Service routes external traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum TrafficPolicy {
@@ -391,25 +403,25 @@ pub enum TrafficPolicy {
     Cluster,
 }
 
-/// Bounds for each node at the edge.
+/// Limits of each edge node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct EdgeLimits {
-    /// SMTP sessions at once.
+    /// Maximum concurrent SMTP sessions.
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 100000)))]
     pub connections: u32,
-    /// SMTP sessions at once from one client address (an IPv6 client counts by its /64).
+    /// Maximum concurrent SMTP sessions per client address. IPv6 clients are grouped by /64.
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 100000)))]
     pub connections_per_source: u32,
-    /// Largest message, a Kubernetes quantity in octets, 64Ki to 128Mi (RFC 1870).
+    /// Maximum message size in bytes, as a Kubernetes quantity from 64Ki to 128Mi (RFC 1870).
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 32)),
         schemars(extend("x-kubernetes-validations" = [{"rule": "isQuantity(self) && quantity(self).compareTo(quantity('64Ki')) >= 0 && quantity(self).compareTo(quantity('128Mi')) <= 0", "message": "messageSize is a quantity from 64Ki to 128Mi"}]))
     )]
     pub message_size: String,
-    /// Recipients a message (RFC 5321 section 4.5.3.1.8 asks for at least 100).
+    /// Maximum recipients per message (RFC 5321 section 4.5.3.1.8 requires at least 100).
     #[cfg_attr(feature = "kube", schemars(range(min = 100, max = 10000)))]
     pub recipients: u32,
 }
@@ -425,18 +437,19 @@ impl Default for EdgeLimits {
     }
 }
 
-/// What the operator saw of an edge pool.
+/// Observed state of an edge pool.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct EdgePoolStatus {
-    /// Generation of the spec that was looked at last.
+    /// Most recently observed generation of the spec.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
     /// Generation of the RelayCluster that this status takes into account.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_cluster_generation: Option<i64>,
-    /// Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, Programmed, CertificatesReady, SourceAddressReliable, LoginRequired.
+    /// Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, Programmed,
+    /// CertificatesReady, SourceAddressReliable, LoginRequired.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::conditions"))]
     pub conditions: Vec<Condition>,
     /// Number of pods.
@@ -460,7 +473,7 @@ pub struct EdgePoolStatus {
     pub listeners: Vec<ListenerStatus>,
 }
 
-/// What the operator saw of a listener.
+/// Observed state of a listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
@@ -468,7 +481,7 @@ pub struct ListenerStatus {
     /// Name of the listener.
     #[cfg_attr(feature = "kube", schemars(length(max = 15)))]
     pub name: String,
-    /// When the first of its certificates ends.
+    /// Earliest expiry time of the listener's certificates.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::date_time"))]
     pub certificate_not_after: Option<String>,

@@ -7,21 +7,23 @@ use crate::encode::{FieldError, ResourceId, Validator};
 use crate::kind::EventSinkSpec;
 use crate::validate::{bounded, parse_host, parse_label, parse_secret_name};
 
-/// Sinks of one namespace. Each reads every shard's events, at a cost that all tenants share.
+/// Maximum EventSinks per namespace. Each reads every shard's events, at a cost that all tenants
+/// share.
 const SINKS_MAX: usize = 16;
-/// Octets of a URL, as common proxies accept them.
+/// Maximum URL length in bytes that common proxies accept.
 const URL_BYTES_MAX: usize = 2048;
-/// Classes of one sink. Every event is compared with each.
+/// Maximum classes per EventSink. Every event is compared with each.
 const CLASSES_MAX: usize = 32;
-/// Events of a batch: about the megabyte that web servers accept by default.
+/// Maximum events per batch, about the 1 MB that web servers accept by default.
 const BATCH_EVENTS_MAX: u32 = 1000;
 /// Seconds that a batch may wait. Waiting longer saves few requests.
 const BATCH_SECONDS_MAX: u32 = 60;
 
-/// An EventSink's document. `cluster_namespace` is the RelayCluster's namespace, and `existing_count` the number of sinks that its own namespace already has.
+/// Validates an EventSink and builds its document. `cluster_namespace` is the RelayCluster's
+/// namespace. `existing_count` is the number of EventSinks already in this resource's namespace.
 ///
 /// # Errors
-/// Everything that is wrong with it.
+/// Returns all validation errors.
 pub fn event_sink(
     of: ResourceId<'_>,
     spec: &EventSinkSpec,
@@ -73,7 +75,8 @@ pub fn event_sink(
     )))
 }
 
-/// Checks the text only: delivery nodes judge the address when they connect. Errors do not quote the URL, which may hold a password.
+/// Validates URL syntax only. Delivery nodes check the address when they connect. Errors do not
+/// quote the URL, which may contain a password.
 fn parse_url(text: &str) -> Result<String, String> {
     let (scheme, rest) = text.split_once("://").unwrap_or_default();
     let scheme = scheme.to_ascii_lowercase();

@@ -30,18 +30,20 @@ use crate::kind::common::{ClusterRef, Condition};
 )]
 #[serde(rename_all = "camelCase")]
 pub struct EventSinkSpec {
-    /// The cluster that it belongs to.
+    /// The RelayCluster that this webhook belongs to.
     #[serde(default)]
     #[cfg_attr(feature = "kube", schemars(extend("x-kubernetes-validations" = [crate::schema::cluster_ref_rule()])))]
     pub cluster_ref: ClusterRef,
-    /// The receiver's URL. Private addresses and `http://` work only inside the cluster's `access.sinkNetworks`. The URL is not kept secret.
+    /// The receiver's URL. Private addresses and `http://` work only inside the cluster's
+    /// `access.sinkNetworks`. The URL is not kept secret.
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 2048), regex(pattern = "^https?://"))
     )]
     pub url: String,
-    /// The Secret, of the same namespace, with the signing secret in `current`: `whsec_` and base64, or plain text, for a key of 24 to 256 octets.
-    /// `next` signs too during a rotation, and `ca.crt` holds a private CA of the receiver. Without Kubernetes: the directory
+    /// The Secret, in the same namespace, with the signing secret in `current`: `whsec_` and
+    /// base64, or plain text, for a key of 24 to 256 bytes. `next` also signs during a rotation,
+    /// and `ca.crt` holds the receiver's private CA. Without Kubernetes: the directory
     /// `secrets/<secretName>` beside the resources, with files of these names.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::secret_name"))]
     pub secret_name: String,
@@ -62,7 +64,7 @@ pub struct EventSinkSpec {
     /// How events are grouped into requests.
     #[serde(default)]
     pub batch: BatchSpec,
-    /// Pauses the sink. When it is resumed, it gets the events that are still kept.
+    /// Pauses the webhook. When resumed, it receives the events that are still retained.
     #[serde(default)]
     pub suspended: bool,
 }
@@ -72,7 +74,7 @@ pub struct EventSinkSpec {
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct BatchSpec {
-    /// Events in one request at most.
+    /// Maximum events per request.
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 1000)))]
     pub events: u32,
     /// How long an event may wait for its batch to fill, seconds.
@@ -89,12 +91,12 @@ impl Default for BatchSpec {
     }
 }
 
-/// What the operator saw of a sink.
+/// Observed state of an EventSink.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct EventSinkStatus {
-    /// Generation of the spec that was looked at last.
+    /// Most recently observed generation of the spec.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
     /// Conditions: Ready, Accepted, Programmed.

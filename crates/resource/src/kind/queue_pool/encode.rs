@@ -4,13 +4,15 @@ use crate::encode::{FieldError, Validator};
 use crate::kind::QueuePoolSpec;
 use crate::validate::{bounded, parse_quantity};
 
-/// Smallest volume of a queue node: below it the log could not keep what it may hold back for a node that is away.
+/// Minimum volume size of a queue node. A smaller one could not hold the log retained for an
+/// unavailable node.
 const VOLUME_MIN: u64 = 2 << 30;
 
-/// A queue node takes its settings from flags; what is written must still be right, for Kubernetes reads the same file.
+/// Validates a QueuePool. Queue nodes take their settings from flags, but Kubernetes reads the same
+/// file.
 ///
 /// # Errors
-/// Everything that is wrong with it.
+/// Returns all validation errors.
 pub fn queue_pool(spec: &QueuePoolSpec) -> Result<(), Vec<FieldError>> {
     let mut check = Validator::default();
     match spec.replication_factor {

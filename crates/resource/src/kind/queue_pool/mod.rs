@@ -36,20 +36,22 @@ use crate::kind::common::{ClusterRef, Condition, Retention, Template};
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct QueuePoolSpec {
-    /// The cluster that it belongs to.
+    /// The RelayCluster that this pool belongs to.
     #[cfg_attr(feature = "kube", schemars(extend("x-kubernetes-validations" = [crate::schema::cluster_ref_rule()])))]
     pub cluster_ref: ClusterRef,
-    /// Queue nodes: more nodes carry more; each shard stays on `replicationFactor` of them.
+    /// Number of queue nodes. More nodes add capacity; each shard stays on `replicationFactor` of
+    /// them.
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 64)))]
     pub replicas: i32,
-    /// Copies of every shard: 1, 3 or 5. When it changes, they come and go one by one, in a queue that takes mail meanwhile.
+    /// Replicas of each shard: 1, 3 or 5. On a change, replicas are added or removed one at a time
+    /// while the queue keeps accepting mail.
     #[cfg_attr(
         feature = "kube",
         schemars(range(min = 1, max = 5)),
         schemars(extend("x-kubernetes-validations" = [{"rule": "self in [1, 3, 5]", "message": "a shard has 1, 3 or 5 copies"}]))
     )]
     pub replication_factor: i32,
-    /// Raft groups beside the control group, a power of two. It cannot be changed later.
+    /// Number of Raft groups besides the control group, a power of two. It cannot be changed later.
     #[cfg_attr(
         feature = "kube",
         schemars(range(min = 1, max = 256)),
@@ -58,18 +60,21 @@ pub struct QueuePoolSpec {
     pub shards: i32,
     /// Volumes of the nodes.
     pub storage: Storage,
-    /// How long a node may be away until it is replaced under a new id, seconds; 0: never.
+    /// How long a node may be unavailable before it is replaced under a new id, in seconds; 0:
+    /// never.
     #[cfg_attr(
         feature = "kube",
         schemars(range(min = 0, max = 604800)),
         schemars(extend("x-kubernetes-validations" = [{"rule": "self == 0 || self >= 60", "message": "write 0 to never replace a node, else at least 60"}]))
     )]
     pub replace_after_seconds: i32,
-    /// Settings that are added to the pods; each field replaces that of the RelayCluster's `template`.
+    /// Settings that are added to the pods; each field replaces that of the RelayCluster's
+    /// `template`.
     pub template: Template,
 }
 
-/// Without the exception a mistyped size could never be taken back, and no new node would get a volume.
+/// Forbids shrinking volumes, except to undo a failed increase. Otherwise a mistyped size would be
+/// permanent and no new node would get a volume.
 #[cfg(feature = "kube")]
 fn size_rule() -> kube::core::Rule {
     let rule = "!isQuantity(self.spec.storage.size) \
@@ -102,19 +107,20 @@ impl Default for QueuePoolSpec {
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct Storage {
-    /// Size of each volume, a Kubernetes quantity; at least 2Gi. It can be lowered only to take back an increase that failed
-    /// (reason `VolumeCannotGrow`).
+    /// Size of each volume, a Kubernetes quantity; at least 2Gi. It can be lowered only to take
+    /// back an increase that failed (reason `VolumeCannotGrow`).
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 32)),
         schemars(extend("x-kubernetes-validations" = [{"rule": "isQuantity(self) && quantity(self).compareTo(quantity('2Gi')) >= 0", "message": "size is a quantity of at least 2Gi"}]))
     )]
     pub size: String,
-    /// StorageClass of the volumes; absent: the default one of Kubernetes. It cannot be changed later.
+    /// StorageClass of the volumes; absent: the default one of Kubernetes. It cannot be changed
+    /// later.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(length(max = 253)))]
     pub storage_class_name: Option<String>,
-    /// What becomes of the volume of a node that was scaled away.
+    /// What happens to a node's volume on scale-down.
     pub when_scaled: Retention,
     /// What becomes of volumes when the pool is deleted.
     pub when_deleted: Retention,
@@ -131,18 +137,19 @@ impl Default for Storage {
     }
 }
 
-/// What the operator saw of a queue pool.
+/// Observed state of a queue pool.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct QueuePoolStatus {
-    /// Generation of the spec that was looked at last.
+    /// Most recently observed generation of the spec.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
     /// Generation of the RelayCluster that this status takes into account.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_cluster_generation: Option<i64>,
-    /// Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, QuorumHealthy, CopiesSpread, ScaleBlocked.
+    /// Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, QuorumHealthy,
+    /// CopiesSpread, ScaleBlocked.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::conditions"))]
     pub conditions: Vec<Condition>,
     /// Nodes that are in the queue.
@@ -154,7 +161,7 @@ pub struct QueuePoolStatus {
     /// Label selector of the pods, for the scale subresource.
     #[cfg_attr(feature = "kube", schemars(length(max = 1024)))]
     pub selector: String,
-    /// Id of the queue: volumes that carry it belong here.
+    /// Id of the queue, which also identifies its volumes.
     #[serde(rename = "clusterID", skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(length(max = 36)))]
     pub cluster_id: Option<String>,
@@ -178,19 +185,19 @@ pub struct QueuePoolStatus {
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct Member {
-    /// Names a disk; never used again for another.
+    /// Id of the node's disk. It is never reused.
     #[serde(rename = "nodeID")]
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 4294967295u32)))]
     pub node_id: i64,
-    /// Name of its pod.
+    /// Name of the node's pod.
     #[serde(default)]
     #[cfg_attr(feature = "kube", schemars(length(max = 253)))]
     pub pod_name: String,
-    /// Name of its PersistentVolumeClaim.
+    /// Name of the node's PersistentVolumeClaim.
     #[serde(default)]
     #[cfg_attr(feature = "kube", schemars(length(max = 253)))]
     pub pvc_name: String,
-    /// Zone that it runs in.
+    /// Zone that the node runs in.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(length(max = 63)))]
     pub zone: Option<String>,
@@ -200,23 +207,23 @@ pub struct Member {
     pub machine: Option<String>,
     /// State of the node.
     pub state: MemberState,
-    /// Groups that it holds a copy of.
+    /// Number of Raft groups with a replica on this node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<i32>,
-    /// Groups that it leads.
+    /// Number of Raft groups that this node leads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leads: Option<i32>,
-    /// Version of its program.
+    /// Postroad version of the node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(length(max = 64)))]
     pub version: Option<String>,
-    /// When its certificate ends.
+    /// When the node's certificate expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::date_time"))]
     pub certificate_not_after: Option<String>,
 }
 
-/// Where a queue node is in its life.
+/// Lifecycle state of a queue node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum MemberState {
@@ -224,11 +231,11 @@ pub enum MemberState {
     Joining,
     /// Serving.
     Ready,
-    /// Its groups are moved away.
+    /// The node's replicas are being moved away.
     Leaving,
-    /// Not heard of for some seconds: it may come back.
+    /// Unreachable for some seconds. The node may return.
     Silent,
-    /// Away for so long that another takes its place, or its volume is gone.
+    /// Unreachable for long enough to be replaced, or its volume is gone.
     Lost,
 }
 
@@ -245,7 +252,7 @@ pub struct Groups {
     pub fully_replicated: i32,
 }
 
-/// What the operator does with a queue pool: one thing at a time.
+/// The operation in progress on a queue pool. Only one runs at a time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
@@ -256,10 +263,10 @@ pub struct Operation {
     /// Id of the node that is changed.
     #[serde(rename = "nodeID", default, skip_serializing_if = "Option::is_none")]
     pub node_id: Option<i64>,
-    /// Step that it has reached.
+    /// Current step of the operation.
     #[cfg_attr(feature = "kube", schemars(length(max = 64)))]
     pub step: String,
-    /// When it began.
+    /// When the operation started.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::date_time"))]
     pub start_time: String,
 }
@@ -268,18 +275,18 @@ pub struct Operation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum OperationType {
-    /// The first nodes.
+    /// The initial nodes are created.
     Bootstrap,
-    /// A node comes.
+    /// A node is added.
     Add,
-    /// A node goes.
+    /// A node is removed.
     Remove,
     /// A lost node is replaced under a new id.
     Replace,
-    /// Every shard gets another number of copies.
+    /// The replication factor is changed.
     Copies,
-    /// Pods are made anew, one at a time.
+    /// Pods are recreated one at a time.
     Roll,
-    /// Volumes grow.
+    /// Volumes are expanded.
     Resize,
 }

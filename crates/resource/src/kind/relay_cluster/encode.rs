@@ -1,4 +1,4 @@
-//! A RelayCluster: what holds for every node.
+//! Validates a RelayCluster and encodes its cluster-wide settings.
 
 use super::history::is_default;
 use super::pacing::encode::pacing_body;
@@ -14,27 +14,27 @@ use crate::pacing::Pacing;
 use crate::target::{Target, TlsPolicy, parse_next_hop, target_body};
 use crate::validate::{bounded, parse_address, parse_network, parse_resolver};
 
-/// Networks of a RelayCluster.
+/// Maximum entries in each network list of a RelayCluster.
 const CLUSTER_NETWORKS_MAX: usize = 64;
-/// Whom a relay for tests delivers to.
+/// Maximum entries in `delivery.onlyTo`.
 const ONLY_TO_MAX: usize = 64;
-/// DNS servers.
+/// Maximum number of DNS servers.
 const RESOLVERS_MAX: usize = 8;
-/// Days of history: enough to compare a month with that of the year before.
+/// Maximum days of history: enough to compare a month with the year before.
 const EVENT_DAYS_MAX: u32 = 400;
-/// Percent of a volume for history: mail keeps at least half.
+/// Maximum percentage of a volume for history, leaving at least half for mail.
 const EVENT_SHARE_MAX: u32 = 50;
-/// Days of an automatic suppression: addresses change owners within ten years.
+/// Maximum days of an automatic suppression. Addresses change owners within ten years.
 const SUPPRESSION_DAYS_MAX: u32 = 3650;
-/// Seconds: Kubernetes issues no token for less than ten minutes.
+/// Kubernetes issues no token for less than ten minutes.
 const TOKEN_LIFETIME_SECONDS_MIN: u32 = 600;
-/// Seconds: ten years, as good as no limit.
+/// Ten years, which is effectively no limit.
 const TOKEN_LIFETIME_SECONDS_MAX: u32 = 315_360_000;
 
-/// A RelayCluster's document.
+/// Validates a RelayCluster and builds its document.
 ///
 /// # Errors
-/// Everything that is wrong with it.
+/// Returns all validation errors.
 pub fn relay_cluster(
     of: ResourceId<'_>,
     spec: &RelayClusterSpec,

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct EventSettings {
-    /// How long events are kept, days. 0 turns history off, and with it search, reports and webhooks.
+    /// How long events are kept, days. 0 turns history off, and with it search, reports and
+    /// webhooks.
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 400)))]
     pub days: u32,
     /// The share of a queue node's volume that history may use, percent.
@@ -25,12 +26,13 @@ impl Default for EventSettings {
     }
 }
 
-/// How the relay adds recipients to the suppression list by itself.
+/// Automatic additions to the suppression list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct SuppressionSettings {
-    /// Suppress recipients who complained, or whom their own host refused as unknown on two different days.
+    /// Suppress recipients who complained, or whom their own host refused as unknown on two
+    /// different days.
     pub automatic: bool,
     /// How long a recipient who was refused as unknown stays suppressed, days.
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 3650)))]
@@ -46,7 +48,8 @@ impl Default for SuppressionSettings {
     }
 }
 
-/// Defaults are left out of documents, so that those of clusters without these fields do not change.
+/// Defaults are left out of documents, so that those of clusters without these fields do not
+/// change.
 pub(super) fn is_default<T: Default + PartialEq>(settings: &T) -> bool {
     *settings == T::default()
 }

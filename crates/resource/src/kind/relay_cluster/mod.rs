@@ -1,4 +1,4 @@
-//! RelayCluster: what holds for a whole cluster.
+//! RelayCluster: cluster-wide settings.
 
 pub(crate) mod encode;
 pub(crate) mod history;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::kind::common::{Condition, LocalRef, Retention, Template};
 use crate::kind::maintenance::MaintenanceWindow;
 
-/// What holds for a whole cluster: who may declare what, how names are resolved, when mail is tried again.
+/// Cluster-wide settings, including access control, DNS and retries.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(
     feature = "kube",
@@ -37,17 +37,18 @@ use crate::kind::maintenance::MaintenanceWindow;
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct RelayClusterSpec {
-    /// Image of all nodes. Absent: the one that the operator was told with `--node-image` when it first saw the cluster, so
-    /// that a new operator alone replaces no pod.
+    /// Image of all nodes. Absent: the operator's `--node-image` at the time it first saw the
+    /// cluster, so upgrading the operator alone replaces no pods.
     #[cfg_attr(feature = "kube", schemars(length(max = 512)))]
     pub image: Option<String>,
     /// Secrets that the image is pulled with.
     #[cfg_attr(feature = "kube", schemars(length(max = 8)))]
     pub image_pull_secrets: Vec<LocalRef>,
-    /// Pauses the operator: it only writes status, and renews the certificates between nodes, without which they would be cut off
-    /// from one another. Everything else waits, a changed `deletionPolicy` too.
+    /// Pauses the operator. It then only updates status and renews the certificates that nodes need
+    /// to reach each other. All other changes wait, including `deletionPolicy`.
     pub paused: bool,
-    /// When the operator may restart healthy pods for another image or `template`; empty: at any time.
+    /// When the operator may restart healthy pods for another image or `template`; empty: at any
+    /// time.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "kube", schemars(length(max = 16)))]
     pub maintenance_windows: Vec<MaintenanceWindow>,
@@ -56,8 +57,9 @@ pub struct RelayClusterSpec {
     /// Certificates between nodes.
     #[serde(rename = "internalTLS")]
     pub internal_tls: InternalTls,
-    /// Host name of the relay, like `mail.example.org`: for its greeting, EHLO, trace headers, and the sender of delivery reports.
-    /// A pool may have another name. Absent: EHLO has an address, and reports come from a domain of the message's tenant.
+    /// Host name of the relay, like `mail.example.org`, used in the greeting, EHLO, trace fields
+    /// and the sender of bounces. A pool may override it. Absent: EHLO uses an address, and bounces
+    /// come from a domain of the message's tenant.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(
         feature = "kube",
@@ -68,37 +70,39 @@ pub struct RelayClusterSpec {
     pub access: Access,
     /// Name servers, and where DKIM records are looked for.
     pub dns: Dns,
-    /// When deferred mail is tried again.
+    /// Retry schedule for deferred mail.
     pub retry: RetrySpec,
-    /// Whom mail may be delivered to: for relays of test systems, whose mail must not come to customers.
+    /// Restricts recipients, so that mail from test systems cannot reach customers.
     #[serde(skip_serializing_if = "DeliveryRules::is_none")]
     pub delivery: DeliveryRules,
-    /// How fast mail is delivered: limits of mailbox providers, shares of tenants, and what replies ask for.
+    /// Delivery pacing: mailbox provider limits, tenant shares and reply rules.
     #[serde(skip_serializing_if = "history::is_default")]
     pub pacing: pacing::PacingSpec,
     /// How much history queue nodes keep.
     #[serde(skip_serializing_if = "history::is_default")]
     pub events: history::EventSettings,
-    /// How the relay adds recipients to the suppression list by itself.
+    /// Automatic additions to the suppression list.
     #[serde(skip_serializing_if = "history::is_default")]
     pub suppression: history::SuppressionSettings,
     /// How much of senders' and recipients' addresses the logs of edge and delivery nodes show.
     pub log_addresses: LogAddresses,
     /// Whether the operator writes NetworkPolicies, which restrict who may connect to which pods.
     pub network_policy: Switch,
-    /// What becomes of the CA and the sealing key when the RelayCluster is deleted, and of made DKIM keys when their
-    /// RelayDomain is. It may be changed at any time and counts for those that are there too.
+    /// What happens to the CA and the sealing key when the RelayCluster is deleted, and to
+    /// generated DKIM keys when their RelayDomain is deleted. Changes also apply to existing keys.
     pub deletion_policy: Retention,
 }
 
-/// Whom mail may be delivered to. Delivery nodes that are older than these fields deliver to everybody: upgrade them first.
+/// Restrictions on recipients. Delivery nodes that are older than these fields ignore them, so
+/// upgrade those first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct DeliveryRules {
-    /// Domains (`shop.example`), all domains below one (`*.shop.example`) and addresses (`ann@shop.example`) that mail is delivered to.
-    /// Other mail goes to `redirectTo` or `catch`; without them it is returned as undeliverable.
-    /// Empty, without either of them: mail is delivered to everybody.
+    /// Domains (`shop.example`), all domains below one (`*.shop.example`) and addresses
+    /// (`ann@shop.example`) that mail is delivered to. Other mail goes to `redirectTo` or `catch`;
+    /// without them it is returned as undeliverable. Empty, without either of them: mail is
+    /// delivered to everybody.
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 64), inner(length(min = 1, max = 254)))
@@ -132,20 +136,20 @@ fn inbox_port() -> u16 {
 }
 
 impl DeliveryRules {
-    /// There are none.
+    /// Returns true if no rule is set.
     fn is_none(&self) -> bool {
         *self == DeliveryRules::default()
     }
 }
 
-/// How much of people's addresses stands in logs.
+/// How much of each email address is logged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum LogAddresses {
-    /// All of it: `bob@example.org`.
+    /// The whole address: `bob@example.org`.
     #[default]
     Full,
-    /// Its domain: `*@example.org`.
+    /// Only the domain: `*@example.org`.
     Domain,
     /// Nothing: `*`.
     None,
@@ -184,11 +188,12 @@ pub struct InternalTls {
     /// Lifetime of a generated CA, days. The operator rotates it after two thirds.
     #[cfg_attr(feature = "kube", schemars(range(min = 30, max = 3650)))]
     pub ca_days: u32,
-    /// Life of a node's certificate, days; it is renewed at two thirds.
+    /// Lifetime of a node's certificate, in days. It is renewed after two thirds.
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 90)))]
     pub leaf_days: u32,
-    /// Secret in the same namespace with a CA of your own, a root or an intermediate: `tls.crt` and `tls.key`, or `ca.crt` and `ca.key`.
-    /// Changing the CA in it, or this field, starts a rotation. Absent: the operator generates the CA.
+    /// Secret in the same namespace with a CA of your own, a root or an intermediate: `tls.crt` and
+    /// `tls.key`, or `ca.crt` and `ca.key`. Changing the CA in it, or this field, starts a
+    /// rotation. Absent: the operator generates the CA.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(
         feature = "kube",
@@ -217,44 +222,47 @@ impl Default for InternalTls {
 pub struct Access {
     /// Namespaces whose RelayDomains are accepted.
     pub allowed_namespaces: AllowedNamespaces,
-    /// Whether a claim to a domain needs the TXT record `_postroad-challenge.<domain>`. Absent: `Trust` when only the
-    /// cluster's own namespace counts, else `DNS`.
+    /// Whether a claim to a domain needs the TXT record `_postroad-challenge.<domain>`. Absent:
+    /// `Trust` when only the cluster's own namespace counts, else `DNS`.
     pub domain_ownership: Option<DomainOwnership>,
-    /// Every network of a RelayDomain must lie inside one of these, never /0. An empty list allows none. So does an absent one,
-    /// except that in files (`-f`) it does not restrict the RelayCluster's own namespace.
+    /// Every network of a RelayDomain must lie inside one of these, never /0. An empty list allows
+    /// none. So does an absent one, except that in files (`-f`) it does not restrict the
+    /// RelayCluster's own namespace.
     #[cfg_attr(
         feature = "kube",
         schemars(schema_with = "crate::schema::networks::<64>")
     )]
     pub networks: Vec<String>,
-    /// Smart hosts' token endpoints may be at loopback and private addresses. Whoever declares a smart host chooses the URL, and nodes
-    /// reach what others do not.
+    /// Allows smart host token endpoints at loopback and private addresses. Anyone who declares a
+    /// smart host chooses the URL, and nodes may reach otherwise inaccessible networks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub private_token_endpoints: bool,
-    /// Private networks in which the receivers of EventSinks may be, as CIDR. Every admitted namespace can have requests sent there.
+    /// Private networks in which the receivers of EventSinks may be, as CIDR. Every admitted
+    /// namespace can have requests sent there.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",
         schemars(schema_with = "crate::schema::networks::<64>")
     )]
     pub sink_networks: Vec<String>,
-    /// Private and loopback networks in which targets, tenants' smart hosts and MX hosts may be, as CIDR. Absent: all. Empty: none.
-    /// A DeliveryPool's smart hosts are not restricted. Link-local and metadata addresses are never allowed.
+    /// Private and loopback networks in which targets, tenants' smart hosts and MX hosts may be, as
+    /// CIDR. Absent: all. Empty: none. A DeliveryPool's smart hosts are not restricted. Link-local
+    /// and metadata addresses are never allowed.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(
         feature = "kube",
         schemars(schema_with = "crate::schema::networks::<64>")
     )]
     pub next_hop_networks: Option<Vec<String>>,
-    /// A ServiceAccount token that was issued for longer cannot log in, seconds. A token outlives its pod by at most this time.
-    /// Absent: 86400.
+    /// Maximum lifetime of a ServiceAccount token that may log in, in seconds. A token outlives its
+    /// pod by at most this time. Absent: 86400.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 600, max = 315_360_000)))]
     pub max_token_lifetime_seconds: Option<u32>,
 }
 
 impl Access {
-    /// What is asked for, or what the admitted namespaces call for.
+    /// Returns the configured ownership check, or the default for the allowed namespaces.
     pub fn ownership(&self) -> DomainOwnership {
         let usual = match self.allowed_namespaces.from {
             NamespacesFrom::Same => DomainOwnership::Trust,
@@ -280,20 +288,20 @@ pub struct AllowedNamespaces {
     pub selector: Option<LabelSelector>,
 }
 
-/// Which namespaces are meant.
+/// Which namespaces are allowed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum NamespacesFrom {
-    /// The RelayCluster's own.
+    /// Only the RelayCluster's namespace.
     #[default]
     Same,
     /// Every namespace.
     All,
-    /// Those whose labels match `selector`.
+    /// Namespaces whose labels match `selector`.
     Selector,
 }
 
-/// Chooses by labels; all requirements must hold. An empty one chooses everything.
+/// A label selector. All requirements must match, and an empty selector matches everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
@@ -326,18 +334,18 @@ pub struct LabelRequirement {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum LabelOperator {
-    /// Its value is one of these.
+    /// The label has one of the values.
     In,
-    /// It is absent, or its value none of these.
+    /// The label is absent or has none of the values.
     NotIn,
-    /// It is there.
+    /// The label is present.
     Exists,
-    /// It is not there.
+    /// The label is absent.
     DoesNotExist,
 }
 
 impl LabelSelector {
-    /// The labels are chosen.
+    /// Returns true if `labels` meet all requirements.
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
         let named = |(key, value): (&String, &String)| labels.get(key) == Some(value);
         let expressed = |one: &LabelRequirement| {
@@ -353,14 +361,15 @@ impl LabelSelector {
     }
 }
 
-/// Whether a namespace must prove that a domain is its own. Absent: `Trust` when only the cluster's own namespace may declare
-/// domains, else `DNS`.
+/// Whether a namespace must prove that a domain is its own. Absent: `Trust` when only the cluster's
+/// own namespace may declare domains, else `DNS`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum DomainOwnership {
     /// No proof is needed.
     Trust,
-    /// The TXT record `_postroad-challenge.<domain>` proves it; `status.ownershipRecord` has its value.
+    /// The TXT record `_postroad-challenge.<domain>` proves it; `status.ownershipRecord` has its
+    /// value.
     DNS,
 }
 
@@ -369,7 +378,7 @@ pub enum DomainOwnership {
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct Dns {
-    /// `ip` or `ip:port`; empty: as the system's resolv.conf says.
+    /// DNS servers as `ip` or `ip:port`. Empty uses the system's resolv.conf.
     #[cfg_attr(feature = "kube", schemars(length(max = 8), inner(length(max = 53))))]
     pub resolvers: Vec<String>,
     /// Where a DKIM record must have been seen before its key signs.
@@ -389,7 +398,8 @@ pub enum KeyCheck {
     None,
 }
 
-/// When deferred mail is tried again: first, then doubling up to max, each with ±10 % of chance.
+/// Retry schedule for deferred mail: exponential backoff from `firstSeconds` to `maxSeconds`, with
+/// ±10% jitter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(
     feature = "kube",
@@ -401,13 +411,14 @@ pub struct RetrySpec {
     /// Wait after the first deferral, seconds.
     #[cfg_attr(feature = "kube", schemars(range(min = 30, max = 3600)))]
     pub first_seconds: u32,
-    /// The longest wait, seconds; at least `firstSeconds`.
+    /// Maximum delay between attempts, in seconds; at least `firstSeconds`.
     #[cfg_attr(feature = "kube", schemars(range(min = 30, max = 86400)))]
     pub max_seconds: u32,
-    /// Age at which mail is returned, hours. RFC 5321 section 4.5.4.1 asks for four to five days.
+    /// Age in hours at which mail is bounced. RFC 5321 section 4.5.4.1 recommends four to five
+    /// days.
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 720)))]
     pub give_up_after_hours: u32,
-    /// Age at which the sender is told of the delay, hours, at most `giveUpAfterHours`; 0: never.
+    /// Age in hours at which a delay notification is sent, at most `giveUpAfterHours`; 0: never.
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 720)))]
     pub delay_notice_after_hours: u32,
 }
@@ -423,12 +434,12 @@ impl Default for RetrySpec {
     }
 }
 
-/// What the operator saw of a cluster.
+/// Observed state of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct RelayClusterStatus {
-    /// Generation of the spec that was looked at last.
+    /// Most recently observed generation of the spec.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
     /// Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, MaintenanceWindowOpen,
@@ -465,11 +476,12 @@ pub struct RelayClusterStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::date_time"))]
     pub next_maintenance_window: Option<String>,
-    /// When the CA's certificate ends.
+    /// When the CA's certificate expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::date_time"))]
     pub ca_not_after: Option<String>,
-    /// Value of the annotation `postroad.dev/rotate-ca` whose rotation is complete. Absent during a rotation.
+    /// Value of the annotation `postroad.dev/rotate-ca` whose rotation is complete. Absent during a
+    /// rotation.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(length(max = 253)))]
     pub ca_rotation: Option<String>,

@@ -1,4 +1,4 @@
-//! A RelayDomain: whose mail is taken, and where it goes.
+//! Validates a RelayDomain and encodes its acceptance and routing settings.
 
 use crate::document::{
     Audience, Document, DocumentKey, DocumentKind, DomainBody, InboundBody, LimitsBody,
@@ -15,20 +15,21 @@ use crate::target::{Host, Target, TlsPolicy, parse_ca, parse_next_hop, target_bo
 use crate::validate::{bounded, parse_domain, parse_label, parse_network};
 use crate::wildcard::{EVERY_DOMAIN, parse_declared};
 
-/// Targets of one domain.
+/// Maximum targets per domain.
 const TARGETS_MAX: usize = 16;
-/// Port of SMTP, where no server speaks LMTP (RFC 2033 section 5).
+/// The SMTP port, on which LMTP must not be used (RFC 2033 section 5).
 const SMTP_PORT: u16 = 25;
-/// Networks of one RelayDomain.
+/// Maximum networks per RelayDomain.
 const DOMAIN_NETWORKS_MAX: usize = 32;
-/// Addresses that one domain lists: at four octets each they leave room for the rest of a document
-/// ([`crate::document::BODY_BYTES_MAX`]).
+/// Maximum listed recipients per domain. At four bytes each, they leave room for the rest of the
+/// document ([`crate::document::BODY_BYTES_MAX`]).
 const LISTED_MAX: usize = 5_000;
-/// Keys of a person's own for one domain.
+/// Maximum imported DKIM keys per domain.
 const IMPORTED_KEYS_MAX: usize = 4;
-/// Entries of `signHeaders`. Each one makes every signature of the domain longer.
+/// Maximum entries in `signHeaders`. Each one lengthens every signature of the domain.
 const SIGN_HEADERS_MAX: usize = 32;
-/// Bytes of a header field's name: with a blank and a colon it fits in a line of 78.
+/// Maximum length of a header field name, so that it fits in a 78-byte line with a space and a
+/// colon.
 const HEADER_NAME_BYTES_MAX: usize = 76;
 /// Header fields that mail servers add or remove in transit, which would break a signature.
 const CHANGED_IN_TRANSIT: [&str; 11] = [
@@ -45,10 +46,11 @@ const CHANGED_IN_TRANSIT: [&str; 11] = [
     "Resent-Bcc",
 ];
 
-/// A RelayDomain's document. Whether its claim counts is for [`crate::resolve_domain_claims`] to say.
+/// Validates a RelayDomain and builds its document. [`crate::resolve_domain_claims`] decides
+/// whether its claim to the domain is accepted.
 ///
 /// # Errors
-/// Everything that is wrong with it.
+/// Returns all validation errors.
 pub fn relay_domain(
     of: ResourceId<'_>,
     spec: &RelayDomainSpec,
@@ -107,7 +109,7 @@ pub fn relay_domain(
         }
         let hosts = smart_host::parse_all(&mut check, field, of.namespace, hosts);
         let signing = SigningBody {
-            // No key speaks for every domain.
+            // No key can sign for `*`.
             sign: outbound.dkim.mode != DkimMode::Off && !every,
             defer_unsigned: outbound.dkim.on_missing_key == OnMissingKey::Defer,
         };
@@ -144,8 +146,8 @@ pub fn relay_domain(
     check.document(document)
 }
 
-/// The document of a RelayDomain that cannot be used as it is: nothing is relayed for it, and no wildcard covers it. `None`: it
-/// names no domain.
+/// Builds a placeholder document for an unusable RelayDomain. It relays nothing but keeps wildcards
+/// from covering the domain. Returns `None` if the domain name is invalid.
 pub fn placeholder_domain(of: ResourceId<'_>, spec: &RelayDomainSpec) -> Option<Document> {
     let body = DomainBody {
         domain: parse_declared(&spec.domain).ok()?,
@@ -156,7 +158,7 @@ pub fn placeholder_domain(of: ResourceId<'_>, spec: &RelayDomainSpec) -> Option<
     Some(Document::encode(key, of.generation, Audience::All, &body))
 }
 
-/// `None`: there are none.
+/// Encodes hourly limits, or returns `None` if none are set.
 pub(crate) fn limits(spec: &HourlyLimits) -> Option<LimitsBody> {
     (!spec.is_none()).then_some(LimitsBody {
         messages_per_hour: spec.messages_per_hour,
@@ -164,7 +166,7 @@ pub(crate) fn limits(spec: &HourlyLimits) -> Option<LimitsBody> {
     })
 }
 
-/// What a wildcard cannot mean: a relay that takes mail to every domain is an open relay.
+/// Rejects wildcard settings that would create an open relay, and imported keys for `*`.
 fn check_wildcard(check: &mut Validator, spec: &RelayDomainSpec) {
     let every = spec.domain == EVERY_DOMAIN;
     if let Some(inbound) = &spec.inbound {
@@ -183,7 +185,7 @@ fn check_wildcard(check: &mut Validator, spec: &RelayDomainSpec) {
     }
 }
 
-/// `None`: mail to every address is taken, as by programs that do not know the field.
+/// Encodes the recipient settings. `None` accepts every address, as older nodes do.
 fn known_recipients(
     check: &mut Validator,
     spec: &RecipientsSpec,

@@ -35,13 +35,14 @@ use crate::kind::smart_host::SmartHostSpec;
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RelayDomainSpec {
-    /// The cluster that it belongs to.
+    /// The RelayCluster that this domain belongs to.
     #[serde(default)]
     #[cfg_attr(feature = "kube", schemars(extend("x-kubernetes-validations" = [crate::schema::cluster_ref_rule()])))]
     pub cluster_ref: ClusterRef,
-    /// The domain, unique in a cluster. `*.shop.example` is every domain below shop.example that has no declaration of its
-    /// own; `*`, for outbound and in the cluster's own namespace only, every domain that nobody else declares. In files Unicode
-    /// is taken to its A-label form (RFC 5890). It cannot be changed later.
+    /// The domain, unique in a cluster. `*.shop.example` is every domain below shop.example that
+    /// has no declaration of its own; `*`, for outbound and in the cluster's own namespace only,
+    /// every domain that nobody else declares. In files Unicode is taken to its A-label form
+    /// (RFC 5890). It cannot be changed later.
     #[cfg_attr(
         feature = "kube",
         schemars(schema_with = "crate::schema::declared_domain"),
@@ -57,7 +58,7 @@ pub struct RelayDomainSpec {
 }
 
 impl RelayDomainSpec {
-    /// Every `caSecretName` of its targets and smart hosts.
+    /// Returns the `caSecretName` values of the domain's targets and smart hosts.
     pub fn ca_secrets(&self) -> impl Iterator<Item = &str> {
         let targets = self.inbound.iter().flat_map(|to| &to.targets);
         let hosts = self.outbound.iter().flat_map(|from| &from.smart_hosts);
@@ -66,15 +67,16 @@ impl RelayDomainSpec {
     }
 }
 
-/// Mail to the domain.
+/// Settings for mail to the domain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct InboundSpec {
-    /// Where accepted mail goes; empty: by the domain's MX records.
+    /// Servers that accepted mail is delivered to. Empty uses the domain's MX records.
     #[cfg_attr(feature = "kube", schemars(length(max = 16)))]
     pub targets: Vec<TargetSpec>,
-    /// Which of the domain's addresses exist. Mail to others is refused while the client is connected.
+    /// Which of the domain's addresses exist. Mail to others is refused while the client is
+    /// connected.
     pub recipients: RecipientsSpec,
     /// Whether SPF, DKIM and DMARC are checked for mail of clients that may not relay.
     pub verification: Verification,
@@ -84,17 +86,20 @@ pub struct InboundSpec {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum Verification {
-    /// They are not, unless another recipient of the message wants it.
+    /// No checks, unless another recipient of the message requires them.
     Off,
-    /// The results are written into Authentication-Results, and refuse nothing: mailing lists and forwarders break DMARC.
+    /// Results are recorded in Authentication-Results but no mail is rejected, since mailing lists
+    /// and forwarders break DMARC.
     #[default]
     Report,
-    /// As `Report`, but mail that fails DMARC is refused if its author's domain has the policy `reject` and all its recipients enforce.
+    /// As `Report`, but mail that fails DMARC is refused if its author's domain has the policy
+    /// `reject` and all its recipients enforce.
     Enforce,
 }
 
 impl Verification {
-    /// As documents have it. The default is 0, which is also what documents say that are older than the field.
+    /// Returns the mode's number in documents. The default is 0, which is also the value in older
+    /// documents.
     pub(crate) fn number(self) -> u32 {
         match self {
             Verification::Report => 0,
@@ -103,7 +108,8 @@ impl Verification {
         }
     }
 
-    /// What a document's number means. A later program may know more modes: what this one does not know refuses nobody.
+    /// Decodes a mode from its number. Unknown modes from newer versions become `Report`, which
+    /// rejects nothing.
     pub fn from_number(number: u32) -> Verification {
         match number {
             1 => Verification::Off,
@@ -122,10 +128,10 @@ impl Verification {
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct RecipientsSpec {
-    /// How the relay knows them.
+    /// How recipients are validated.
     pub mode: RecipientsMode,
-    /// With `List`: addresses (`ann@shop.example`), or what stands before the `@` (`ann`). Letter case does not matter, and
-    /// `ann` stands for `ann+shop` too. Mail to postmaster is always taken.
+    /// With `List`: addresses (`ann@shop.example`) or local parts (`ann`). Matching is
+    /// case-insensitive, and `ann` also matches `ann+shop`. Mail to postmaster is always accepted.
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 5000), inner(length(min = 1, max = 254)))
@@ -137,13 +143,13 @@ pub struct RecipientsSpec {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum RecipientsMode {
-    /// It does not: mail to every address is taken.
+    /// No validation: every address is accepted.
     #[default]
     Any,
-    /// By `list`.
+    /// Only the addresses in `list` are accepted.
     List,
-    /// The domain's first target that answers is asked for each, which costs a moment at most. While none answers, mail to every
-    /// address is taken.
+    /// Each recipient is checked with the domain's first reachable target, with a short timeout. If
+    /// no target responds, every address is accepted.
     CallForward,
 }
 
@@ -160,17 +166,18 @@ pub struct TargetSpec {
     #[serde(default)]
     #[cfg_attr(feature = "kube", schemars(length(min = 1, max = 253)))]
     pub host: Option<String>,
-    /// A Service of the same namespace. Understood on Kubernetes only; elsewhere an error that names `host`.
+    /// A Service of the same namespace. Understood on Kubernetes only; elsewhere an error that
+    /// names `host`.
     #[serde(default)]
     pub service_ref: Option<LocalRef>,
-    /// What it speaks.
+    /// The server's protocol.
     #[serde(default)]
     pub protocol: TargetProtocol,
-    /// TCP port. It must be written with LMTP, which has none of its own.
+    /// TCP port. Required for LMTP, which has no standard port.
     #[serde(default = "smtp_port")]
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 65535)))]
     pub port: u16,
-    /// Whether mail goes there under TLS.
+    /// TLS policy for this server.
     #[serde(default)]
     pub tls: TargetTls,
     /// A Secret of the same namespace whose `ca.crt` holds CAs, or the server's own certificate,
@@ -181,53 +188,56 @@ pub struct TargetSpec {
     pub ca_secret_name: Option<String>,
 }
 
-/// What a target speaks.
+/// The protocol of a target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum TargetProtocol {
-    /// As mail servers do among each other (RFC 5321).
+    /// SMTP (RFC 5321).
     #[default]
     SMTP,
-    /// As servers of mailboxes do with what is in front of them (RFC 2033): each recipient has an answer of its own.
+    /// LMTP (RFC 2033), used by mailbox servers. Each recipient gets its own reply.
     LMTP,
 }
 
-/// Whether mail goes to a target under TLS.
+/// TLS policy for a target.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum TargetTls {
-    /// Never.
+    /// No TLS.
     Off,
-    /// By STARTTLS where it is offered, whatever the certificate; else in clear.
+    /// STARTTLS if offered, without verifying the certificate; otherwise plaintext.
     #[default]
     Opportunistic,
-    /// Only by STARTTLS, whatever the certificate.
+    /// STARTTLS is required, but the certificate is not verified.
     Encrypted,
-    /// Only by STARTTLS, and only to a server whose certificate is that of its host, of a known CA.
+    /// STARTTLS is required, with a certificate for the host from a trusted CA.
     Required,
 }
 
-/// Mail from the domain.
+/// Settings for mail from the domain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct OutboundSpec {
-    /// Class of this mail, a DNS label. Mail of different classes to one destination takes turns; every delivery node takes all classes.
+    /// Class of this mail, a DNS label. Mail of different classes to one destination takes turns;
+    /// every delivery node takes all classes.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::label"))]
     pub class: String,
-    /// Client networks that may send from the domain without a login, as CIDR, never /0. Each must lie inside one of the
-    /// cluster's `access.networks`.
+    /// Client networks that may send from the domain without a login, as CIDR, never /0. Each must
+    /// lie inside one of the cluster's `access.networks`.
     #[cfg_attr(
         feature = "kube",
         schemars(schema_with = "crate::schema::networks::<32>")
     )]
     pub networks: Vec<String>,
-    /// How much the clients of all `networks` together may send in an hour; each edge node has an equal share. Accounts have limits of their own.
+    /// How much the clients of all `networks` together may send in an hour; each edge node has an
+    /// equal share. Accounts have limits of their own.
     #[serde(skip_serializing_if = "HourlyLimits::is_none")]
     pub limits: HourlyLimits,
-    /// Relays that take the mail from this domain, in order, before those of the DeliveryPool. Mail to domains with declared targets
-    /// goes to these. Delivery nodes that are older than this field hold such mail back, but for that of a wildcard, which they send by the
-    /// pool's or by MX: upgrade them first.
+    /// Smart hosts for mail from this domain, in order. They take precedence over the
+    /// DeliveryPool's, but mail to domains with declared targets goes to those targets. Delivery
+    /// nodes older than this field defer such mail, except a wildcard's, which they send through
+    /// the pool's smart hosts or by MX: upgrade them first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",
@@ -240,7 +250,8 @@ pub struct OutboundSpec {
     pub smart_hosts: Vec<SmartHostSpec>,
     /// DKIM signatures (RFC 6376).
     pub dkim: DkimSpec,
-    /// Sends mail with a signed return path, so that late bounces and complaints become events. Absent: the envelope sender is kept.
+    /// Sends mail with a signed return path, so that late bounces and complaints become events.
+    /// Absent: the envelope sender is kept.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub return_path: Option<ReturnPathSpec>,
 }
@@ -249,8 +260,9 @@ pub struct OutboundSpec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub struct ReturnPathSpec {
-    /// A domain whose MX record points to this relay, like `bounces.shop.example`. A RelayDomain of the same namespace must declare it or a
-    /// domain above it. It is not used while another namespace has a nearer declaration.
+    /// A domain whose MX record points to this relay, like `bounces.shop.example`. A RelayDomain of
+    /// the same namespace must declare it or a domain above it. It is not used while another
+    /// namespace has a nearer declaration.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::host_name"))]
     pub domain: String,
 }
@@ -277,9 +289,10 @@ impl Default for OutboundSpec {
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct DkimSpec {
-    /// Whose DKIM keys sign the domain's mail.
+    /// Source of the DKIM keys that sign the domain's mail.
     pub mode: DkimMode,
-    /// Kinds of keys that the operator makes, with `Managed`. Mail is signed with one key of each.
+    /// Algorithms of the keys that the operator generates, with `Managed`. Mail is signed with one
+    /// key of each.
     #[cfg_attr(feature = "kube", schemars(length(min = 1, max = 2)))]
     pub algorithms: Vec<DkimAlgorithm>,
     /// Keys of your own, with `Imported`.
@@ -289,20 +302,21 @@ pub struct DkimSpec {
         schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["selector"]))
     )]
     pub keys: Vec<ImportedKey>,
-    /// What selectors of made keys begin with.
+    /// Prefix of the selectors of generated keys.
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 10), regex(pattern = "^[a-z][a-z0-9]{0,9}$"))
     )]
     pub selector_prefix: String,
-    /// Age at which a made key is followed by the next, days; 0: never.
+    /// Age in days at which a generated key is rotated; 0: never.
     #[cfg_attr(
         feature = "kube",
         schemars(range(min = 0, max = 3650)),
         schemars(extend("x-kubernetes-validations" = [{"rule": "self == 0 || self >= 7", "message": "write 0 to never rotate, else at least 7"}]))
     )]
     pub rotate_after_days: u32,
-    /// How long the record of a key that no longer signs must stay, days: mail that waits in queues is verified with it.
+    /// How many days a key's record must stay after it stops signing, so that queued mail can still
+    /// be verified.
     #[cfg_attr(feature = "kube", schemars(range(min = 12, max = 365)))]
     pub retire_after_days: u32,
     /// What happens to mail while no key can sign.
@@ -332,11 +346,12 @@ impl Default for DkimSpec {
     }
 }
 
-/// Whose DKIM keys sign the domain's mail.
+/// Source of the DKIM keys that sign the domain's mail.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum DkimMode {
-    /// Keys of the operator, which makes and rotates them. Without Kubernetes nobody makes keys, and mail is not signed.
+    /// The operator generates and rotates the keys. Without Kubernetes no keys are generated, and
+    /// mail is not signed.
     #[default]
     Managed,
     /// Keys that `keys` lists.
@@ -345,7 +360,7 @@ pub enum DkimMode {
     Off,
 }
 
-/// A way of signing.
+/// A DKIM signature algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum DkimAlgorithm {
@@ -360,7 +375,7 @@ pub enum DkimAlgorithm {
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct ImportedKey {
-    /// Its selector: the record is at `<selector>._domainkey.<domain>`.
+    /// The key's selector: the record is at `<selector>._domainkey.<domain>`.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::label"))]
     pub selector: String,
     /// The Secret with the key in `private.key`, PEM.
@@ -372,28 +387,29 @@ pub struct ImportedKey {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum OnMissingKey {
-    /// It is sent without a signature.
+    /// Mail is sent unsigned.
     #[default]
     SendUnsigned,
-    /// It waits for a key.
+    /// Mail is deferred until a key is available.
     Defer,
 }
 
-/// What the operator saw of a domain.
+/// Observed state of a domain.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct RelayDomainStatus {
-    /// Generation of the spec that was looked at last.
+    /// Most recently observed generation of the spec.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
-    /// Conditions: Ready, Accepted, OwnershipVerified, DKIMReady, DNSReady, CredentialsReady, Programmed.
+    /// Conditions: Ready, Accepted, OwnershipVerified, DKIMReady, DNSReady, CredentialsReady,
+    /// Programmed.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::conditions"))]
     pub conditions: Vec<Condition>,
-    /// Mail to it is accepted: `spec.inbound` is there.
+    /// Mail to the domain is accepted: `spec.inbound` is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub inbound: Option<bool>,
-    /// Mail from it is accepted: `spec.outbound` is there.
+    /// Mail from the domain is accepted: `spec.outbound` is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outbound: Option<bool>,
     /// Revision of the configuration that brought this generation to the nodes.
@@ -402,11 +418,12 @@ pub struct RelayDomainStatus {
     /// Selectors that sign.
     #[cfg_attr(feature = "kube", schemars(length(max = 8), inner(length(max = 63))))]
     pub active_selectors: Vec<String>,
-    /// When the next key is made.
+    /// When the next key is generated.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::date_time"))]
     pub next_rotation_time: Option<String>,
-    /// Value of the TXT record at `_postroad-challenge.<domain>` that proves the ownership of the domain.
+    /// Value of the TXT record at `_postroad-challenge.<domain>` that proves the ownership of the
+    /// domain.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(length(max = 255)))]
     pub ownership_record: Option<String>,
@@ -448,29 +465,29 @@ pub struct DnsRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum DnsPurpose {
-    /// Mail to the domain.
+    /// Routes mail to the domain.
     MX,
-    /// Who may send from it.
+    /// Lists the hosts that may send from the domain.
     SPF,
     /// A signing key.
     DKIM,
     /// A signing key that is no longer valid.
     DKIMRevoked,
-    /// What receivers should do.
+    /// The domain's policy for receivers.
     DMARC,
     /// Proves that the domain belongs to the namespace.
     Ownership,
 }
 
-/// How a record compares.
+/// Whether a DNS record has the expected value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum DnsState {
-    /// As it should be.
+    /// The record has the expected value.
     Present,
-    /// Not there.
+    /// The record does not exist.
     Missing,
-    /// There, with another value.
+    /// The record has a different value.
     Mismatch,
     /// The name servers did not all answer.
     Unknown,

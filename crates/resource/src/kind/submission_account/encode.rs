@@ -1,4 +1,4 @@
-//! A SubmissionAccount: who logs in, for edge nodes.
+//! Validates a SubmissionAccount and encodes it for edge nodes.
 
 use sasl::Verifier;
 
@@ -10,25 +10,26 @@ use crate::kind::relay_domain::encode::limits;
 use crate::kind::{AccountState, SubmissionAccountSpec};
 use crate::validate::{parse_label, parse_network, parse_secret_name};
 
-/// Octets of a name to log in with: an address at most.
+/// Maximum username length in bytes, which is that of an email address.
 const USERNAME_BYTES_MAX: usize = 254;
-/// Passwords of an account at once: the one in use, and the next or the former.
+/// Maximum verifiers per account: the current password, and the next or previous one.
 const VERIFIERS_MAX: usize = 2;
-/// Domains and addresses of an account.
+/// Maximum sender domains and addresses per account.
 const SENDERS_MAX: usize = 64;
-/// Networks of an account.
+/// Maximum networks per account.
 const ACCOUNT_NETWORKS_MAX: usize = 32;
 
-/// What the Secret of an account says, or the files in the place of one.
+/// The contents of an account's Secret, or of the equivalent files.
 #[derive(Clone, Debug, Default)]
 pub struct AccountSecret {
-    /// `username`, when it is there.
+    /// The `username` key, if present.
     pub username: Option<String>,
-    /// Of `password`, and of `previousPassword` when it is there. Empty while there is no Secret: then nobody logs in.
+    /// Verifiers of `password` and, if present, `previousPassword`. Empty while the Secret is
+    /// missing, which blocks logins.
     pub verifiers: Vec<Verifier>,
 }
 
-/// Name that an account logs in with.
+/// Returns an account's username: from the spec, else the Secret, else `name@namespace`.
 pub fn account_username(
     of: ResourceId<'_>,
     spec: &SubmissionAccountSpec,
@@ -39,10 +40,11 @@ pub fn account_username(
     written.map_or_else(usual, |name| name.trim().to_owned())
 }
 
-/// A SubmissionAccount's document. Whether its name and its senders count is for [`crate::validate_accounts`] to say.
+/// Validates a SubmissionAccount and builds its document. [`crate::validate_accounts`] decides
+/// whether its username and senders are accepted.
 ///
 /// # Errors
-/// Everything that is wrong with it.
+/// Returns all validation errors.
 pub fn submission_account(
     of: ResourceId<'_>,
     spec: &SubmissionAccountSpec,
@@ -111,7 +113,7 @@ pub fn submission_account(
     check.document(document)
 }
 
-/// What it is not repeated: people who look for the place of a password write it into the first field.
+/// Parses a verifier. Errors do not quote the input, which may be a misplaced password.
 fn parse_verifier(text: &str) -> Result<Verifier, String> {
     text.parse().map_err(|error| match error {
         sasl::VerifierError::Malformed => {

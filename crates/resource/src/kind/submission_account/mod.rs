@@ -33,25 +33,26 @@ use crate::kind::common::{ClusterRef, Condition, HourlyLimits};
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct SubmissionAccountSpec {
-    /// The cluster that it belongs to.
+    /// The RelayCluster that this account belongs to.
     #[cfg_attr(feature = "kube", schemars(extend("x-kubernetes-validations" = [crate::schema::cluster_ref_rule()])))]
     pub cluster_ref: ClusterRef,
-    /// Name to log in with, unique in a cluster in any letter case. Behind an `@` stands the namespace or one of its domains. Absent:
-    /// `username` of the Secret, and without one `<name>@<namespace>`.
+    /// Login name, case-insensitively unique in a cluster. The part after an `@` must be the
+    /// namespace or one of its domains. Absent: `username` of the Secret, or else
+    /// `<name>@<namespace>`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(
         feature = "kube",
         schemars(length(min = 1, max = 254), regex(pattern = "^[^ \\t\\r\\n]+$"))
     )]
     pub username: Option<String>,
-    /// The Secret, of the same namespace, that holds `password`; perhaps `username`; and `previousPassword`, which is good too, while
-    /// applications change to a new one. Without Kubernetes: the directory `secrets/<secretName>` beside the resources, with files of
-    /// these names.
+    /// The Secret, in the same namespace, with `password` and optionally `username` and
+    /// `previousPassword`, which stays valid while applications switch. Without Kubernetes: the
+    /// directory `secrets/<secretName>` beside the resources, with files of these names.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::secret_name"))]
     pub secret_name: Option<String>,
-    /// What is kept of the password in the place of a Secret, as `postroad account` makes it: enough to check it, and not the password.
-    /// Two while it is changed.
+    /// Password verifiers from `postroad account`, instead of a Secret. A verifier can check a
+    /// password but does not contain it. List two during a password change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",
@@ -59,8 +60,9 @@ pub struct SubmissionAccountSpec {
         schemars(extend("x-kubernetes-validations" = [{"rule": "self.all(v, v.startsWith('SCRAM-SHA-256$'))", "message": "a verifier begins with SCRAM-SHA-256$, as `postroad account` makes it; it is not the password"}]))
     )]
     pub verifiers: Vec<String>,
-    /// The ServiceAccount, of the same namespace, whose pods log in with their tokens for the audience `postroad`: there is no password then.
-    /// Understood on Kubernetes only. A ServiceAccount has one account.
+    /// The ServiceAccount, of the same namespace, whose pods log in with their tokens for the
+    /// audience `postroad`: there is no password then. Understood on Kubernetes only. A
+    /// ServiceAccount has one account.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(
         feature = "kube",
@@ -70,15 +72,17 @@ pub struct SubmissionAccountSpec {
         )
     )]
     pub service_account_name: Option<String>,
-    /// What the account may send from, in the envelope and in From: a domain (`shop.example`), all domains below one
-    /// (`*.shop.example`), or one address (`ann@shop.example`, which stands for `ann+orders@shop.example` too). Each domain needs a
-    /// RelayDomain of the same namespace with `outbound`.
+    /// What the account may send from, in the envelope and in From: a domain (`shop.example`), all
+    /// domains below one (`*.shop.example`), or one address (`ann@shop.example`, which stands for
+    /// `ann+orders@shop.example` too). Each domain needs a RelayDomain of the same namespace with
+    /// `outbound`.
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 64), inner(length(min = 1, max = 254)))
     )]
     pub senders: Vec<String>,
-    /// Class of the account's mail, a DNS label. Absent: that of the RelayDomain of its first sender.
+    /// Class of the account's mail, a DNS label. Absent: that of the RelayDomain of its first
+    /// sender.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::label"))]
     pub class: Option<String>,
@@ -100,19 +104,19 @@ pub struct SubmissionAccountSpec {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 pub enum AccountState {
-    /// It may.
+    /// The account may log in.
     #[default]
     Active,
-    /// It may not, until this is changed back. Mail that was accepted is still delivered.
+    /// The account may not log in. Mail that was already accepted is still delivered.
     Suspended,
 }
 
-/// What the operator saw of an account.
+/// Observed state of an account.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct SubmissionAccountStatus {
-    /// Generation of the spec that was looked at last.
+    /// Most recently observed generation of the spec.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub observed_generation: Option<i64>,
     /// Conditions: Ready, Accepted, Programmed.

@@ -1,4 +1,4 @@
-//! The longer lists of phrases in the table of replies, in lower case and without punctuation.
+//! Phrase lists for the reply classification rules, in lower case and without punctuation.
 
 /// The recipient does not exist.
 pub(super) const UNKNOWN_USER: &[&str] = &[
@@ -75,7 +75,7 @@ pub(super) const OUR_HOST: &[&str] = &[
     "ip range",
 ];
 
-/// Ways to name the relay by its IP address, for which 192.0.2.1 stands.
+/// Phrases that refer to the relay by IP address. 192.0.2.1 is the placeholder for any address.
 pub(super) const FROM_OUR_ADDRESS: &[&str] = &[
     "messages from 192.0.2.1",
     "mail from 192.0.2.1",
@@ -258,7 +258,7 @@ pub(super) const SENDER_DOMAIN: &[&str] = &[
     "sender address",
 ];
 
-/// Something is on a block list.
+/// Phrases that indicate a block list entry.
 pub(super) const ON_A_LIST: &[&str] = &[
     "listed",
     "blacklisted",
@@ -271,7 +271,7 @@ pub(super) const ON_A_LIST: &[&str] = &[
     "dnsbl",
 ];
 
-/// The server wants a login.
+/// The server requires authentication.
 pub(super) const LOGIN_REQUIRED: &[&str] = &[
     "authentication required",
     "authentication is required",

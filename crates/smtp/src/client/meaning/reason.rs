@@ -1,4 +1,5 @@
-//! The reason class of a refusal: that of its row in the table of replies, or else what its status code and words say.
+//! Derives the reason class of a rejection from its matching rule, or else from its status code and
+//! text.
 
 use events::Reason;
 use mail::{EnhancedCode, Reply};
@@ -8,7 +9,8 @@ use super::rules::RULES;
 use super::{FailureScope, NextHop, ReplyText};
 use crate::client::types::Stage;
 
-/// Hosts refuse a sender with the same codes and words as a recipient, and often only after RCPT.
+/// Phrases that refer to the sender. Hosts reject senders with the same codes and wording as
+/// recipients, often only after RCPT.
 const SENDER: &[&str] = &[
     "sender",
     "sender's",
@@ -44,8 +46,8 @@ const ADDRESS_MAY_EXIST: &[&str] = &[
     "or access denied",
 ];
 
-/// For replies whose status code says little. The first row that fits counts. `UnknownRecipient`
-/// leads to suppression, so every row that can describe a valid address comes before it.
+/// Fallback for uninformative status codes; the first match wins. `UnknownRecipient` leads to
+/// suppression, so every entry that can describe a valid address precedes it.
 const PHRASES: &[(Reason, &[&str])] = &[
     (
         Reason::Mailbox,
@@ -145,7 +147,8 @@ const PHRASES: &[(Reason, &[&str])] = &[
     ),
 ];
 
-/// The class of a refusal at an unknown stage, as a delivery report quotes it. `code` may be 0, and `enhanced` empty.
+/// Classifies a rejection from an unknown stage, as quoted in a DSN. `code` may be 0, and
+/// `enhanced` may be empty.
 pub fn reason(code: u16, enhanced: &str, text: &str) -> Reason {
     let reply = Reply {
         code,
@@ -155,7 +158,7 @@ pub fn reason(code: u16, enhanced: &str, text: &str) -> Reason {
     reason_from_reply(&reply, Stage::Rcpt, NextHop::Mx)
 }
 
-/// The class of a reply that is no success.
+/// Returns the reason class of a negative reply.
 pub fn reason_from_reply(reply: &Reply, stage: Stage, hop: NextHop) -> Reason {
     let words = ReplyText::normalize(&reply.text, stage);
     let rule = RULES
@@ -165,7 +168,8 @@ pub fn reason_from_reply(reply: &Reply, stage: Stage, hop: NextHop) -> Reason {
         return reason;
     }
     let about = rule.map_or(FailureScope::Message, |rule| rule.scope);
-    // A block keeps its class when an earlier row decided, as for 421, and with a temporary code.
+    // An IP block keeps its class even with a temporary code, or when an earlier rule matched, as
+    // for 421.
     let is_block = RULES.iter().any(|rule| {
         rule.reason == Some(Reason::Reputation)
             && rule.matches_with_any_code(stage, reply, &words, hop)
@@ -186,7 +190,7 @@ pub fn reason_from_reply(reply: &Reply, stage: Stage, hop: NextHop) -> Reason {
     }
 }
 
-/// The class by the enhanced status code (RFC 3463 section 3) and the words.
+/// Classifies by the enhanced status code (RFC 3463 section 3) and the text.
 fn reason_from_status_and_text(reply: &Reply, words: &ReplyText) -> Reason {
     let by_words = PHRASES
         .iter()

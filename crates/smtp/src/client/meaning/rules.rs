@@ -1,4 +1,4 @@
-//! The table of replies.
+//! The rules for classifying replies.
 
 use events::Reason;
 
@@ -6,7 +6,8 @@ use super::phrases;
 use super::{CodePattern, FailureScope, ReplyText, Rule, StatusPattern};
 use crate::client::types::Stage;
 
-/// What speaks of rules about who may send, not of an address, a mailbox or content.
+/// Status codes that can indicate a sending policy, rather than an address, mailbox or content
+/// problem.
 pub(super) const POLICY: &[StatusPattern] = &[
     StatusPattern::Absent,
     StatusPattern::Subject(0),
@@ -16,7 +17,7 @@ pub(super) const POLICY: &[StatusPattern] = &[
     StatusPattern::Subject(7),
 ];
 
-/// Servers also block a client with codes that are meant for addresses and mailboxes.
+/// Status codes that can indicate a client block, including some meant for addresses and mailboxes.
 const BLOCK_CODES: &[StatusPattern] = &[
     StatusPattern::Absent,
     StatusPattern::Subject(0),
@@ -28,7 +29,7 @@ const BLOCK_CODES: &[StatusPattern] = &[
     StatusPattern::Subject(7),
 ];
 
-/// What a reply can be about mail at.
+/// The stages of a mail transaction.
 pub(super) const TRANSACTION: &[Stage] = &[
     Stage::Mail,
     Stage::Rcpt,
@@ -37,7 +38,7 @@ pub(super) const TRANSACTION: &[Stage] = &[
     Stage::FinalDot,
 ];
 
-/// Before the host has seen any content.
+/// The stages before the host has seen any content.
 const SESSION_OR_ENVELOPE: &[Stage] = &[
     Stage::Greeting,
     Stage::Hello,
@@ -73,7 +74,7 @@ const ACCOUNT: Rule = Rule {
     ..ANY
 };
 
-/// The first row that fits counts.
+/// The classification rules. The first match wins.
 pub(super) const RULES: &[Rule] = &[
     Rule {
         codes: CodePattern::These(&[421]),

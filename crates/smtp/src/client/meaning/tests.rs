@@ -1,8 +1,8 @@
-//! Replies as servers word them, and the table in the documentation.
+//! Tests the classification of real server replies, and its table in the documentation.
 
 use super::*;
 
-/// One reply as a peer says it.
+/// Parses a reply from its wire lines.
 pub(super) fn reply(lines: &str) -> Reply {
     let mut parser = mail::ReplyParser::default();
     let each = lines.lines().map(|line| parser.push(line.as_bytes()));
@@ -28,7 +28,7 @@ fn setup_rejections_are_deferred() {
     use FailureScope::{Message, Setup};
     use Stage::{Data, FinalDot, Greeting, Hello, Mail, Rcpt};
     check(&[
-        // A password or TLS comes first, whoever says it.
+        // Authentication or TLS is required, at any kind of next hop.
         (BOTH, Mail, "530 5.7.0 Authentication required", Setup),
         (
             BOTH,
@@ -57,7 +57,7 @@ fn setup_rejections_are_deferred() {
             "450 4.7.1 Session encryption is required",
             Setup,
         ),
-        // Only a declared server should know us.
+        // Only a configured server is expected to know this relay.
         (DECLARED, Rcpt, "550 5.7.1 Authentication required", Setup),
         (DECLARED, Rcpt, "503 AUTH first (#5.5.1)", Setup),
         (
@@ -72,7 +72,7 @@ fn setup_rejections_are_deferred() {
             "550 5.7.1 RESOLVER.RST.AuthRequired; authentication required",
             Message,
         ),
-        // The name in EHLO.
+        // The EHLO name is rejected.
         (BOTH, Hello, "501 5.5.4 Invalid domain name", Setup),
         (BOTH, Hello, "550 you are not localhost", Setup),
         (
@@ -93,7 +93,7 @@ fn setup_rejections_are_deferred() {
             "550 Invalid EHLO/HELO name, see RFC 5321",
             Setup,
         ),
-        // A server that was declared should relay for us; the recipient's own is not asked to relay.
+        // A configured server is expected to relay; an MX host is not.
         (DECLARED, Rcpt, "550 5.7.1 Relaying denied", Setup),
         (
             DECLARED,
@@ -138,7 +138,7 @@ fn setup_rejections_are_deferred() {
             "554 5.7.1 <bob@else.example>: Relay access denied",
             Message,
         ),
-        // Our address is blocked, or has no name.
+        // The relay's IP address is blocked or has no reverse DNS.
         (
             BOTH,
             Rcpt,
@@ -202,7 +202,7 @@ fn setup_rejections_are_deferred() {
     ]);
 }
 
-/// Postfix and many others return mail for these.
+/// Postfix and many other MTAs bounce mail for these replies.
 #[test]
 fn provider_setup_rejections_are_deferred() {
     for line in [
@@ -250,7 +250,7 @@ fn provider_setup_rejections_are_deferred() {
     }
 }
 
-/// As providers document their refusals.
+/// The replies are taken from provider documentation.
 #[test]
 fn account_rejections_are_deferred() {
     for line in [

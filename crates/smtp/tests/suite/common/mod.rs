@@ -1,20 +1,20 @@
-//! Scripts: readable dialogues with a session. A line that gives input is followed by what the session does with it; the
-//! files are rewritten with `SCRIPTS=rewrite`. Each is played twice: in whole packets and octet by octet.
+//! Runs scripted SMTP dialogues. Each input line is followed by the session's expected output;
+//! `SCRIPTS=rewrite` updates the files. Every script runs twice: in whole packets and byte by byte.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// One session under test.
 pub trait ScriptedSession {
-    /// Applies one line of input; None: the line is no input but an expectation.
+    /// Applies one script line as input. Returns `None` if the line is an expectation instead.
     fn input(&mut self, keyword: &str, rest: &str, now: Instant) -> Option<()>;
-    /// What arrives.
+    /// Feeds bytes from the peer.
     fn feed(&mut self, bytes: &[u8], now: Instant);
-    /// The letter before what the peer says.
+    /// Returns the letter that prefixes the peer's lines in a script.
     fn peer(&self) -> char;
-    /// Adds what the session does, a line each.
+    /// Appends the session's outputs to `events`, one line each.
     fn drain(&mut self, events: &mut Vec<String>);
-    /// Its deadline.
+    /// Returns the session's deadline.
     fn deadline(&mut self) -> Option<Instant>;
     fn tick(&mut self, now: Instant);
 }
@@ -68,7 +68,7 @@ fn difference(expected: &str, got: &str) -> String {
     )
 }
 
-/// The script as it goes.
+/// Runs a script and returns the actual transcript.
 fn play(
     script: &str,
     bytewise: bool,
@@ -135,7 +135,8 @@ fn play(
     out
 }
 
-/// Pieces of content are one; how much of it was given before it had to be forgotten depends on the packets.
+/// Merges adjacent body events and drops those before an abort, because both depend on packet
+/// boundaries.
 fn merge(events: Vec<String>) -> Vec<String> {
     let mut merged: Vec<String> = Vec::new();
     for event in events {
@@ -148,7 +149,7 @@ fn merge(events: Vec<String>) -> Vec<String> {
     merged
 }
 
-/// `\r`, `\n`, and `{x*100}` for a hundred x.
+/// Expands `\r`, `\n`, and repetitions such as `{x*100}`.
 fn unescape(text: &str) -> Vec<u8> {
     let mut text = text.replace("\\r", "\r").replace("\\n", "\n");
     while let Some((before, rest)) = text.clone().split_once('{') {
@@ -169,7 +170,7 @@ pub fn escape(bytes: &[u8]) -> String {
         .replace('\n', "\\n")
 }
 
-/// What a session writes, a line each.
+/// Appends written bytes to `events`, one line each.
 pub fn written(who: char, bytes: &[u8], events: &mut Vec<String>) {
     let text = String::from_utf8_lossy(bytes);
     for line in text.split_inclusive("\r\n") {

@@ -1,4 +1,4 @@
-//! What a person asks of the cluster at a command line, and what a node's certificate may hear of it.
+//! Runs CLI commands against the cluster, and fetches the config that each role may see.
 
 use std::process::Output;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use tokio::process::Command;
 use super::{Cluster, text};
 use crate::process::node::program;
 
-/// A command that takes longer hangs.
+/// Timeout after which a command counts as hung.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Cluster {
@@ -32,9 +32,9 @@ impl Cluster {
         Ok(output.with_context(|| format!("postroad {args:?} does not end"))??)
     }
 
-    /// All documents that a certificate of this role is given.
+    /// Returns all config documents visible to a certificate with `role`.
     pub async fn config_for_role(&self, role: Role) -> Result<ConfigUpdate> {
-        // A queue node is named by its id; any will do that is none of the cluster's.
+        // Queue certificates are named by node ID. Any unused ID works.
         let name = match role {
             Role::Queue => "99".to_owned(),
             _ => format!("watcher-{role}"),

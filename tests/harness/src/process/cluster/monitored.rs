@@ -1,4 +1,4 @@
-//! What a test of alerts needs from a node: where it serves metrics, and a certificate that expires soon.
+//! Helpers for alert tests: a node's metrics port, and certificates that expire soon.
 
 use std::fs;
 use std::time::{Duration, SystemTime};

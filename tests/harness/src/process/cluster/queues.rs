@@ -1,5 +1,5 @@
-//! Queue nodes of a cluster: the first ones, those that join, one that comes back on an empty disk, and one that comes back with
-//! another argument; and which of them leads the control group.
+//! Queue node management: configuring, joining, restarting with an empty disk or changed arguments,
+//! and finding the control group's leader.
 
 use anyhow::{Context, Result};
 use free_port::free_port;
@@ -37,7 +37,7 @@ impl Cluster {
         self.configure_node(Role::Queue, &id, &args)
     }
 
-    /// Places another queue node that waits to be added, and starts it. Returns the address at which replicas reach it.
+    /// Starts a new queue node that waits to be added to the cluster. Returns its peer address.
     pub fn spawn_joining_node(&mut self, id: u32) -> Result<String> {
         let peer = free_port()?;
         self.configure_queue_node(id, peer, "existing")?;
@@ -45,7 +45,7 @@ impl Cluster {
         Ok(format!("127.0.0.1:{peer}"))
     }
 
-    /// Empties a queue node's directory and starts it again under its old id, to join.
+    /// Wipes a queue node's data and restarts it under its old ID as a joining node.
     pub fn restart_with_empty_disk(&mut self, id: u32) -> Result<()> {
         let name = format!("queue-{id}");
         let data = self.data(&name);
@@ -65,7 +65,7 @@ impl Cluster {
         Some(format!("queue-{id}"))
     }
 
-    /// Gives a node another value for an argument that it has, from its next start on.
+    /// Changes the value of an existing argument, effective at the node's next start.
     pub fn set_argument(&mut self, name: &str, argument: &str, value: &str) -> Result<()> {
         let place = self.node_configs.get_mut(name).context("no such node")?;
         let at = place.args.iter().position(|arg| arg == argument);

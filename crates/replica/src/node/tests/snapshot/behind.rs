@@ -1,9 +1,9 @@
-//! A log that goes on while a snapshot is under way.
+//! Tests of a log that advances while a snapshot is in flight.
 
 use super::*;
 
-/// A snapshot is made of what is durably applied, and that may be behind where all other replicas are: the log went on
-/// over it, and whoever got it needed another one. Found by the simulation (churn).
+/// A snapshot reflects the durably applied state, which may be behind all other replicas.
+/// Truncating past it would make the receiver need another snapshot.
 #[test]
 fn truncation_waits_for_snapshot_behind_other_replicas() {
     let mut room = room(0);

@@ -1,4 +1,4 @@
-//! `spec.pacing` of a RelayCluster: checked, and written into its document.
+//! Validates and encodes a RelayCluster's `spec.pacing`.
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,26 +11,27 @@ use crate::reply_rule::{CodePattern, parse_phrase};
 use crate::shared_limits;
 use crate::validate::{bounded, parse_any_domain, parse_label};
 
-/// Providers of one RelayCluster: few receivers are large enough to need an entry.
+/// Maximum providers per RelayCluster. Few receivers are large enough to need an entry.
 const PROVIDERS_MAX: usize = 128;
-/// MX suffixes of one provider: one for each of its brands and countries.
+/// Maximum MX suffixes per provider: one for each of its brands and countries.
 const SUFFIXES_MAX: usize = 64;
-/// Messages on one connection, as in a DeliveryPool.
+/// Upper bound for messages per connection, as in a DeliveryPool.
 const MESSAGES_PER_CONNECTION_MAX: u32 = 10_000;
-/// Tenants with a weight or limits: about as many as fit into the cluster's document.
+/// Maximum tenant entries: about as many as fit in the cluster's document.
 const TENANTS_MAX: usize = 512;
-/// Weight of a tenant: one of weight 1 still gets a thousandth beside it.
+/// Maximum tenant weight. A competing tenant of weight 1 still gets a thousandth.
 const WEIGHT_MAX: u32 = 1000;
-/// Reply rules of one RelayCluster. Each refusal is compared with all of them.
+/// Maximum reply rules per RelayCluster. Each rejection is compared with all of them.
 const RULES_MAX: usize = 128;
-/// Reply codes of one rule: about as many as SMTP has for failures.
+/// Maximum reply codes per rule: about as many as SMTP has for failures.
 const CODES_MAX: usize = 16;
-/// Enhanced status codes of one rule, and its phrases: enough for a provider's whole list.
+/// Maximum enhanced status codes, and phrases, per rule: enough for a provider's whole list.
 const ALTERNATIVES_MAX: usize = 64;
-/// Seconds of a pause: a day. Mail is returned after a few days, and should get several attempts before.
+/// Maximum pause: one day. Mail bounces after a few days and should get several attempts first.
 const PAUSE_SECONDS_MAX: u32 = 86_400;
 
-/// What `spec` changes of the built-in providers and rules. Its faults are noted.
+/// Encodes the overrides in `spec` of the built-in providers and rules, recording errors in
+/// `check`.
 pub(crate) fn pacing_body(
     check: &mut Validator,
     spec: &PacingSpec,
@@ -80,7 +81,7 @@ fn provider_names(pacing: &Pacing) -> Vec<&str> {
     pacing.providers().map(|one| &*one.name).collect()
 }
 
-/// Checks the length of a list, and that its entries have valid names that differ.
+/// Checks a list's length, and that its entries have valid, unique names.
 fn check_names<'a>(
     check: &mut Validator,
     list: &str,
@@ -102,7 +103,7 @@ fn check_names<'a>(
     }
 }
 
-/// The provider that has each suffix.
+/// Maps each MX suffix to its provider's name.
 type Owners = HashMap<String, String>;
 
 /// The suffixes of the built-in providers whose `mx` is not replaced.
@@ -151,7 +152,7 @@ fn provider(
     }
 }
 
-/// The end of host names as lower-case A-labels. People also write it with `*.` or `.` in front.
+/// Parses a hostname suffix to lowercase A-labels, ignoring a leading `*.` or `.`.
 fn parse_suffix(text: &str) -> Result<String, String> {
     let bare = text.strip_prefix("*.").or_else(|| text.strip_prefix('.'));
     parse_any_domain(bare.unwrap_or(text)).map_err(|_| {

@@ -1,4 +1,4 @@
-//! The fields of a RelayCluster for the pace of delivery: providers, tenants and reply rules.
+//! Delivery pacing fields of a RelayCluster: providers, tenants and reply rules.
 
 pub(crate) mod encode;
 
@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use super::Switch;
 use crate::kind::common::SharedLimitsSpec;
 
-/// How fast mail is delivered. Its limits hold for all delivery nodes together.
+/// Delivery pacing. The limits are shared by all delivery nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase", default)]
 pub struct PacingSpec {
-    /// Mailbox providers: changes to built-in ones, and further ones. All domains whose MX hosts belong to a provider share its limits
-    /// and pauses.
+    /// Mailbox providers: changes to built-in ones, and further ones. All domains whose MX hosts
+    /// belong to a provider share its limits and pauses.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",
@@ -29,7 +29,8 @@ pub struct PacingSpec {
         schemars(extend("x-kubernetes-list-type" = "map", "x-kubernetes-list-map-keys" = ["name"]))
     )]
     pub tenants: Vec<TenantPacingSpec>,
-    /// What to do when a next hop refuses or defers mail. These rules come before the built-in ones, and the first that matches counts.
+    /// What to do when a next hop refuses or defers mail. These rules come before the built-in
+    /// ones, and the first that matches counts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "kube", schemars(length(max = 128)))]
     pub replies: Vec<ReplyRuleSpec>,
@@ -42,21 +43,24 @@ pub struct PacingSpec {
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct MailboxProviderSpec {
-    /// Name of the provider. With the name of a built-in one, like `gmail`, the fields that are written replace its own.
+    /// Name of the provider. If it names a built-in provider, like `gmail`, the fields set here
+    /// override the built-in values.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::label"))]
     pub name: String,
-    /// Suffixes of its MX host names, matched at label boundaries: `google.com` matches `aspmx.l.google.com`. The longest suffix decides
-    /// between providers. Required unless the provider is built in.
+    /// Suffixes of its MX host names, matched at label boundaries: `google.com` matches
+    /// `aspmx.l.google.com`. The longest suffix decides between providers. Required unless the
+    /// provider is built in.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 64), inner(length(min = 1, max = 256)))
     )]
     pub mx: Vec<String>,
-    /// What the provider gets from all delivery nodes together. A limit that is absent keeps its built-in value.
+    /// Limits for the provider across all delivery nodes. An absent limit keeps its built-in value.
     #[serde(default, skip_serializing_if = "SharedLimitsSpec::is_none")]
     pub limits: SharedLimitsSpec,
-    /// Messages before a connection to the provider is closed. Absent: the built-in value, else that of the DeliveryPool.
+    /// Messages before a connection to the provider is closed. Absent: the built-in value, else
+    /// that of the DeliveryPool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 10000)))]
     pub messages_per_connection: Option<u32>,
@@ -70,11 +74,12 @@ pub struct TenantPacingSpec {
     /// The tenant's namespace.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::label"))]
     pub name: String,
-    /// Its share while several tenants wait for the same next hop: weight 3 gets three messages out for each one of weight 1.
+    /// The tenant's share when several tenants wait for the same next hop: weight 3 sends three
+    /// messages for each one of weight 1.
     #[serde(default = "default_weight")]
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 1000)))]
     pub weight: u32,
-    /// Limits of its mail to all next hops, from all delivery nodes together.
+    /// Limits on the tenant's mail to all next hops, across all delivery nodes.
     #[serde(default, skip_serializing_if = "SharedLimitsSpec::is_none")]
     pub limits: SharedLimitsSpec,
 }
@@ -84,7 +89,7 @@ pub(crate) fn default_weight() -> u32 {
     1
 }
 
-/// What to do about certain replies. A reply matches when it meets all conditions that are written.
+/// A rule that maps SMTP replies to an action. A reply must meet all conditions that are set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(
     feature = "kube",
@@ -93,7 +98,8 @@ pub(crate) fn default_weight() -> u32 {
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ReplyRuleSpec {
-    /// Name of the rule, as `postroad why` shows it. A built-in rule of the same name no longer applies.
+    /// Name of the rule, as `postroad why` shows it. A built-in rule of the same name no longer
+    /// applies.
     #[cfg_attr(feature = "kube", schemars(schema_with = "crate::schema::label"))]
     pub name: String,
     /// The provider whose replies it matches, built in or of `providers`. Absent: any next hop.
@@ -123,7 +129,8 @@ pub struct ReplyRuleSpec {
         )
     )]
     pub enhanced: Vec<String>,
-    /// Phrases of which the reply must contain one, in any letter case. Mail addresses in the reply are not searched. Empty: any text.
+    /// Phrases of which the reply must contain one, in any letter case. Mail addresses in the reply
+    /// are not searched. Empty: any text.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(
         feature = "kube",
@@ -132,7 +139,8 @@ pub struct ReplyRuleSpec {
     pub text: Vec<String>,
     /// What happens when a reply matches.
     pub action: ReplyAction,
-    /// Length of the pause, seconds. Absent: 300 for `PauseProvider` and `PauseSender`, 2 for `SlowDown`. Other actions have no pause.
+    /// Length of the pause, seconds. Absent: 300 for `PauseProvider` and `PauseSender`, 2 for
+    /// `SlowDown`. Other actions have no pause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "kube", schemars(range(min = 1, max = 86400)))]
     pub pause_seconds: Option<u32>,
@@ -152,8 +160,8 @@ pub enum ReplyAction {
     PauseSender,
     /// Defer this message only.
     RetryLater,
-    /// Return the message to its sender.
+    /// Bounce the message.
     Return,
-    /// Return the message, and count the recipient as unknown for the suppression list.
+    /// Bounce the message, and count the recipient as unknown for the suppression list.
     Suppress,
 }
