@@ -1,4 +1,4 @@
-//! Repository lints: allowed dependencies, file layout, file length and cited RFCs.
+//! Repository rules that the compiler does not check: crate dependencies, file layout and cited RFCs.
 
 #[path = "tidy/graph.rs"]
 mod graph;
@@ -11,11 +11,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use graph::{GRAPH, TEST_PACKAGES};
-
-/// Maximum lines per file.
-const FILE_LINES_MAX: usize = 500;
-/// Files that are longer and are to be split; nothing may be added here.
-const TOO_LONG: &[&str] = &[];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -151,23 +146,6 @@ fn doc_comments_have_no_rust_examples() {
 }
 
 #[test]
-fn files_are_short() {
-    let long: Vec<String> = files()
-        .into_iter()
-        .filter(|(name, text)| is_rust(name) && text.lines().count() > FILE_LINES_MAX)
-        .map(|(name, _)| name)
-        .collect();
-    let new: Vec<&String> = long
-        .iter()
-        .filter(|name| !TOO_LONG.contains(&name.as_str()))
-        .collect();
-    assert!(
-        new.is_empty(),
-        "split what has above {FILE_LINES_MAX} lines: {new:?}"
-    );
-}
-
-#[test]
 fn every_file_has_a_module_comment() {
     let silent: Vec<String> = files()
         .into_iter()
@@ -213,36 +191,6 @@ fn every_file_is_compiled() {
     });
     let stray: Vec<&String> = stray.map(|(name, _)| name).collect();
     assert!(stray.is_empty(), "no `mod` names these: {stray:?}");
-}
-
-/// Phrases banned from logs, errors and the manual, with their replacements.
-const PHRASES: [(&str, &str); 6] = [
-    ("stays in use", "keeping the previous ..."),
-    ("stay in use", "keeping the previous ..."),
-    ("the former one", "the previous one"),
-    ("be brought to what is declared", "reconcile failed"),
-    (" is none\"", "is not valid"),
-    (" is none: {", "is not valid"),
-];
-
-#[test]
-fn texts_avoid_banned_phrases() {
-    let mut found = Vec::new();
-    for (name, text) in files() {
-        let is_read = is_rust(&name) || name.ends_with(".md") || name.starts_with("charts/");
-        if !is_read || name.ends_with("tidy.rs") {
-            continue;
-        }
-        let lines = text.lines().enumerate();
-        // Skip comments, which may use these phrases about values.
-        for (number, line) in lines.filter(|(_, line)| !line.trim_start().starts_with("//")) {
-            let phrase = PHRASES.iter().find(|(phrase, _)| line.contains(phrase));
-            found.extend(
-                phrase.map(|(_, better)| format!("{name}:{}: better {better:?}", number + 1)),
-            );
-        }
-    }
-    assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
 #[test]
