@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_PAD_INDIFFERENT;
 use encoding_rs::Encoding;
+use mail::mime::{Field, Part, Parts};
 use mail_parser::decoders::quoted_printable::quoted_printable_decode;
-use mime::{Field, Part, Parts};
 
 use crate::finding::{Check, Finding, quote};
 use crate::message::Message;

@@ -2,7 +2,7 @@
 
 use mail::Host;
 use mail::header::field_name;
-use mime::LINE_BYTES_MAX;
+use mail::mime::LINE_BYTES_MAX;
 
 use crate::finding::{Check, Finding, quote};
 use crate::message::Message;

@@ -25,7 +25,7 @@ pub fn examine(message: &[u8]) -> Vec<Finding> {
         Err(finding) => return vec![finding],
     };
     let signatures = verify::dkim::inspect(message.header, message.body);
-    let parts = mime::Parts::parse(&bytes);
+    let parts = mail::mime::Parts::parse(&bytes);
 
     let mut findings = header::syntax(&message, &bytes);
     findings.extend(header::duplicates(&message));

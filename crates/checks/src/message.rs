@@ -1,7 +1,7 @@
 //! Restores the form in which a saved message was sent, and splits it into header and body.
 
 use mail::header::field_name;
-use mime::{Field, HEADER_BYTES_MAX};
+use mail::mime::{Field, HEADER_BYTES_MAX};
 
 use crate::finding::Finding;
 use crate::header::SYNTAX;
@@ -62,7 +62,7 @@ impl<'a> Message<'a> {
         Ok(Message {
             header,
             body,
-            fields: mime::fields(header).collect(),
+            fields: mail::mime::fields(header).collect(),
         })
     }
 

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use mail::BodyVerifier;
-use mime::Rewriter;
+use mail::mime::Rewriter;
 use proto::QueueClient;
 
 use crate::attempt::DeliveryItem;

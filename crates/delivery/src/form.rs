@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use mime::{Analyzer, ContentScan, ConversionPlan, NextHopSupport};
+use mail::mime::{Analyzer, ContentScan, ConversionPlan, NextHopSupport};
 use proto::QueueClient;
 use smtp::client::Transaction;
 
@@ -48,7 +48,7 @@ impl MessageForm {
         if !inline.is_empty() {
             let mut look = ContentScan::default();
             look.push(inline);
-            if look.is_acceptable(takes_all && mime::has_utf8_header(inline)) {
+            if look.is_acceptable(takes_all && mail::mime::has_utf8_header(inline)) {
                 return Ok(MessageForm::Whole);
             }
         }

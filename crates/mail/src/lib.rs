@@ -20,6 +20,7 @@ pub mod feedback;
 pub mod header;
 pub mod limits;
 mod mbox;
+pub mod mime;
 pub mod notify;
 mod relay_mark;
 mod reply;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mail::Reply;
 use resource::{Account, Catalog};
-use token::{Requirements, ServiceAccount};
+use sasl::token::{Requirements, ServiceAccount};
 
 use crate::{Refusal, Verdict};
 
@@ -43,7 +43,7 @@ fn account_of(
         now,
         lifetime_max: catalog.token_lifetime_max().as_secs(),
     };
-    let subject = token::verify(token, &issuer.keys, wanted);
+    let subject = sasl::token::verify(token, &issuer.keys, wanted);
     let subject = subject.map_err(|fault| format!("the token cannot be used: {fault}"))?;
     let found = ServiceAccount::from_subject(&subject);
     let found = found.ok_or("the token is that of no ServiceAccount")?;

@@ -85,7 +85,10 @@ impl<'w> FormatFields<'w> for EscapedFields {
 }
 
 /// Maps a name that log filters may use to the crates that were split out of it.
-const PARTS: [(&str, &[&str]); 2] = [
+const PARTS: &[(&str, &[&str])] = &[
+    ("history", &["queue_node::history_service"]),
+    ("history_service", &["queue_node::history_service"]),
+    ("proto", &["rpc"]),
     ("delivery", &["lease"]),
     ("spool", &["leader", "queue_node", "replica", "wal"]),
 ];

@@ -91,7 +91,7 @@ pub struct Config {
     /// How long the log is kept for replicas that lag.
     pub retention: Retention,
     /// How long events are kept, and where bounces are passed on.
-    pub history: history_service::HistoryConfig,
+    pub history: crate::history_service::HistoryConfig,
     /// The current retry and expiry policy for deferred mail.
     pub retry: watch::Receiver<queue::retry::Policy>,
     /// The current DSN settings. `None` means that neither these nor `retry` are known yet. Leaders

@@ -27,6 +27,7 @@ mod describe;
 mod digests;
 mod directory;
 pub mod event;
+mod history_service;
 pub mod identity;
 mod listeners;
 mod mailbox;
@@ -37,9 +38,9 @@ mod runtime;
 pub mod salvage;
 mod serve;
 
+pub use crate::history_service::{HistoryConfig, HistorySettings};
 pub use config::{Config, Error, InitialState, Retention, UPGRADE_AFTER};
 pub use describe::{COUNTERS, describe_metrics};
-pub use history_service::{HistoryConfig, HistorySettings};
 pub use leader::ReportSettings;
 pub use resource::DsnSenderDomains;
 pub use run::run;

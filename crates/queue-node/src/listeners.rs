@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use history_service::History;
+use crate::history_service::History;
 use proto::v1::admin_server::AdminServer;
 use proto::v1::config_server::ConfigServer;
 use proto::v1::pacing_server::PacingServer;

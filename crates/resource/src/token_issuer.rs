@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use token::Keys;
+use sasl::token::Keys;
 
 use crate::catalog::Catalog;
 use crate::document::{Audience, Document, DocumentKey, DocumentKind, TokenIssuerBody};

@@ -16,6 +16,7 @@ pub mod line;
 mod scram;
 mod secret;
 pub mod server;
+pub mod token;
 mod verifier;
 
 pub use secret::Secret;

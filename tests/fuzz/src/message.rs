@@ -5,9 +5,9 @@ use std::sync::Arc;
 use mail::author::{AUTHORS_MAX, Authors};
 use mail::header::HeaderScanner;
 use mail::limits::{FIELD_BYTES_MAX, MAILBOX_BYTES_MAX, MESSAGE_ID_BYTES_MAX};
+use mail::mime::{Analyzer, NextHopSupport, Rewriter};
 use mail::submission::{DefaultFields, SubmittedHeader};
 use mail::{AddressDetail, Mailbox};
-use mime::{Analyzer, NextHopSupport, Rewriter};
 
 use crate::report_parser::{self, Report};
 use crate::{packet_bytes, split_flags};
@@ -82,7 +82,7 @@ pub fn mime(input: &[u8]) -> bool {
         message
             .chunks(piece_bytes)
             .for_each(|piece| survey.push(piece));
-        let plan = Some(survey.finish()).filter(mime::ConversionPlan::is_needed)?;
+        let plan = Some(survey.finish()).filter(mail::mime::ConversionPlan::is_needed)?;
         let mut rewriter = Rewriter::new(Arc::new(plan));
         let pieces = message.chunks(piece_bytes);
         let mut converted: Vec<u8> = pieces.flat_map(|piece| rewriter.push(piece)).collect();
@@ -97,7 +97,7 @@ pub fn mime(input: &[u8]) -> bool {
     let Some(converted) = converted else {
         return false;
     };
-    assert!(converted.len() as u64 <= mime::converted_bytes_max(message.len() as u64));
+    assert!(converted.len() as u64 <= mail::mime::converted_bytes_max(message.len() as u64));
     // That bound has slack for small messages, which would hide a quadratic result here.
     assert!(converted.len() <= 25 * message.len() + 256);
     true

@@ -2,7 +2,7 @@
 //! body.
 
 use bytes::Bytes;
-use mime::{ContentScan, NextHopSupport};
+use mail::mime::{ContentScan, NextHopSupport};
 use proto::QueueClient;
 
 use super::header::{Header, HeaderScanner};
@@ -79,7 +79,7 @@ impl MessageReader {
         queue: &QueueClient,
         work: &DeliveryItem,
     ) -> Result<Option<HashedMessage>, String> {
-        let is_signed = mime::is_signed(self.header.block());
+        let is_signed = mail::mime::is_signed(self.header.block());
         let look = (!is_signed).then(ContentScan::default);
         self.read(queue, work, look).await
     }

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use mail::ReversePath;
-use mime::NextHopSupport;
+use mail::mime::NextHopSupport;
 use proto::v1;
 use smtp::client::Transaction;
 

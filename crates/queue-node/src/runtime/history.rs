@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use history_service::{Disk, History};
+use crate::history_service::{Disk, History};
 use leader::ClockOffset;
 use queue::Rows;
 use tokio::task::JoinHandle;

@@ -69,7 +69,7 @@ pub struct Threads {
     pub orders: watch::Receiver<Option<Arc<control::Orders>>>,
     pub bodies: BodyReader,
     pub mender: BodyRepairer,
-    pub history: Arc<history_service::History>,
+    pub history: Arc<crate::history_service::History>,
     pub log: mpsc::Sender<crate::event::LogEvent>,
     collect: mpsc::Sender<CollectEvent>,
     pub snapshots: Snapshots,

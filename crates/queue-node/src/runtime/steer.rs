@@ -40,7 +40,7 @@ pub struct SteerHandler {
     /// Group leaders and node addresses.
     pub directory: crate::directory::Directory,
     /// A node may leave only after it has handed over its history.
-    pub history: Arc<history_service::History>,
+    pub history: Arc<crate::history_service::History>,
 }
 
 impl SteerHandler {

@@ -73,7 +73,6 @@ const SOURCES: &[Source] = &[
     Source {
         component: "queue",
         paths: &[
-            "crates/history-service/src",
             "crates/leader/src",
             "crates/queue-node/src",
             "crates/replica/src",

@@ -2,8 +2,8 @@
 
 use std::ops::RangeInclusive;
 
+use crate::history_service::History;
 use events::{Detail, Event, Reason};
-use history_service::History;
 use leader::ClockOffset;
 use queue::{Command, Effect, LogEntry, Timestamp};
 use replica::state::GroupState;

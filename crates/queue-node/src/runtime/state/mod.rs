@@ -87,7 +87,7 @@ impl Shard {
 /// All data owned by the state thread.
 pub struct StateThread {
     pub store: Store,
-    pub history: Arc<history_service::History>,
+    pub history: Arc<crate::history_service::History>,
     pub shards: BTreeMap<u32, Shard>,
     /// Present while this node has a replica of the control group.
     pub control: Option<Control>,
@@ -171,7 +171,7 @@ impl StateThread {
         directory: Directory,
         health: super::Health,
         control_settings: ControlSettings,
-        history: Arc<history_service::History>,
+        history: Arc<crate::history_service::History>,
         snapshots: super::Snapshots,
         helpers: super::Helpers,
     ) -> Result<StateThread, Error> {

@@ -1,0 +1,312 @@
+//! Classifies a MIME entity (a message or part) from its header block.
+
+use memchr::memmem;
+
+use crate::mime::BOUNDARY_BYTES_MAX;
+use crate::mime::field::parameters::{self, Parameter};
+use crate::mime::header::{Field, fields};
+
+/// Fields with a signature over the body (RFC 6376, RFC 8617).
+const SIGNATURES: [&[u8]; 3] = [b"DKIM-Signature", b"ARC-Message-Signature", b"ARC-Seal"];
+
+/// Media types of signed or encrypted content, or the end of their names.
+const PROTECTED_TYPES: [&[u8]; 5] = [
+    b"multipart/signed",
+    b"multipart/encrypted",
+    b"pkcs7-mime",
+    b"pkcs7-signature",
+    b"pgp-signature",
+];
+
+/// Aliases of US-ASCII. The second is what the C library reports in the default locale.
+const ASCII: [&str; 5] = ["us-ascii", "ansi_x3.4-1968", "ascii", "iso646-us", "646"];
+
+/// The context in which a header block appears.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum HeaderContext {
+    /// The header of a message.
+    Message,
+    /// The header of a body part.
+    Part,
+    /// The header of a digest part, whose default type is a message (RFC 2046 section 5.1.5).
+    Digest,
+    /// The block belongs to a signed or encrypted part (RFC 1847).
+    Sealed,
+    /// The block belongs to a message whose parts cannot be told apart.
+    Flat,
+}
+
+/// The type of an entity's body.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum BodyKind {
+    /// A multipart with a usable boundary.
+    Multipart {
+        boundary: Vec<u8>,
+        is_digest: bool,
+        /// How many of the first parts are signed or encrypted.
+        sealed_parts: u32,
+    },
+    /// A multipart without a boundary, in which no reader finds parts.
+    NoParts,
+    /// A structure that some mail clients may parse, but this crate cannot.
+    Opaque,
+    /// The body is signed or encrypted, but the header is not.
+    SealedBody,
+    /// A message (message/rfc822, message/global).
+    Message,
+    /// Text.
+    Text(Charset),
+    /// Machine-readable report fields. Programs read them without decoding, so they must stay as
+    /// legible as possible.
+    Fields,
+    /// Anything else.
+    Other,
+    /// Signed or encrypted. Header and body are both copied byte for byte.
+    Sealed,
+}
+
+/// Whether a text part declares its charset.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Charset {
+    /// The header declares a charset.
+    Declared,
+    /// No charset or US-ASCII is declared, and the body cannot declare one.
+    Missing,
+    /// The header declares none, but the body may, as in HTML and XML.
+    MaybeInBody,
+}
+
+/// How a body is encoded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Encoding {
+    /// No encoding (7bit, 8bit, binary), or an unknown one, which mail clients treat the same way.
+    None,
+    QuotedPrintable,
+    Base64,
+    /// Only the file name in its first line can have 8-bit bytes.
+    Uuencode,
+}
+
+/// A message or part.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Entity {
+    pub(crate) kind: BodyKind,
+    pub(crate) encoding: Encoding,
+    pub(crate) is_message: bool,
+}
+
+impl Entity {
+    /// Whether both header and body pass unchanged.
+    pub(crate) fn is_copied(&self, forces_ascii: bool) -> bool {
+        self.kind == BodyKind::Sealed || self.kind == BodyKind::Opaque && !forces_ascii
+    }
+
+    /// Classifies a header block. Returns `None` if it is ambiguous or has too many parameters.
+    pub(crate) fn read(block: &[u8], place: HeaderContext) -> Option<Entity> {
+        let is_message = matches!(place, HeaderContext::Message | HeaderContext::Flat);
+        let of = |kind, encoding| Entity {
+            kind,
+            encoding,
+            is_message,
+        };
+        if place == HeaderContext::Sealed || is_message && is_signed(block) {
+            return Some(of(BodyKind::Sealed, Encoding::None));
+        }
+        if place == HeaderContext::Flat {
+            let mut search = SealSearch::default();
+            let types = fields(block).filter(|field| field.is(b"Content-Type"));
+            types.for_each(|field| search.push(field.value));
+            let kind = if search.found {
+                BodyKind::SealedBody
+            } else {
+                BodyKind::Opaque
+            };
+            return Some(of(kind, Encoding::None));
+        }
+        let one = |name: &[u8]| {
+            let mut all = fields(block).filter(|field| field.is(name));
+            let first = all.next().map_or(&b""[..], |field| field.value);
+            let first = first.trim_ascii();
+            let same = |other: Field<'_>| other.value.trim_ascii() == first;
+            all.all(same).then_some(first)
+        };
+        let (media_type, parameters) = parameters::read(one(b"Content-Type")?)?;
+        let encoding = one(b"Content-Transfer-Encoding")?;
+        let encoding = encoding.to_ascii_lowercase();
+        let mut words = encoding.split(|b| !(b.is_ascii_alphanumeric() || *b == b'-'));
+        // Some senders quote the value.
+        let encoding = match words.find(|word| !word.is_empty()).unwrap_or_default() {
+            b"quoted-printable" => Encoding::QuotedPrintable,
+            b"base64" => Encoding::Base64,
+            b"x-uuencode" | b"x-uue" | b"uuencode" | b"uue" => Encoding::Uuencode,
+            _ => Encoding::None,
+        };
+        let is_multipart = media_type.starts_with("multipart/");
+        let kind = match media_type.split_once('/') {
+            // `(a comment) multipart/mixed`, `multipart-mixed`: some readers find parts in it.
+            _ if !is_multipart && !media_type.starts_with("text/") && has_boundary(&parameters) => {
+                BodyKind::Opaque
+            }
+            _ if media_type.is_empty() && place == HeaderContext::Digest => BodyKind::Message,
+            None => BodyKind::Text(Charset::Missing),
+            Some(("multipart", subtype)) => multipart(subtype, &parameters),
+            Some(("message", "rfc822" | "global" | "news")) => BodyKind::Message,
+            // A message fragment, or a reference to an external body.
+            Some(("message", "partial" | "external-body")) => BodyKind::Opaque,
+            Some(("message", _)) => BodyKind::Fields,
+            Some(("application", "pkcs7-mime" | "x-pkcs7-mime")) => BodyKind::SealedBody,
+            Some(("text", subtype)) => BodyKind::Text(charset(subtype, &parameters)),
+            Some(_) => BodyKind::Other,
+        };
+        Some(match (kind, encoding) {
+            (kind, Encoding::None) => of(kind, encoding),
+            // A multipart cannot be encoded (RFC 2045 section 6.4), so the label is ignored.
+            (kind @ BodyKind::Multipart { .. }, _) => of(kind, Encoding::None),
+            (BodyKind::Message, _) => of(BodyKind::Other, encoding),
+            (kind, _) => of(kind, encoding),
+        })
+    }
+}
+
+/// Returns whether the header block has a DKIM or ARC signature, which changing the message would
+/// break.
+pub fn is_signed(block: &[u8]) -> bool {
+    fields(block).any(|field| SIGNATURES.iter().any(|name| field.is(name)))
+}
+
+/// Looks for any sign of signed or encrypted content in text whose structure is unknown.
+#[derive(Debug, Default)]
+pub(crate) struct SealSearch {
+    /// The end of the text so far, because a name may continue in the next piece.
+    tail: Vec<u8>,
+    pub(crate) found: bool,
+}
+
+impl SealSearch {
+    /// More than the longest name that is searched for.
+    const TAIL_BYTES: usize = 32;
+
+    pub(crate) fn push(&mut self, text: &[u8]) {
+        self.tail.extend(text.iter().map(u8::to_ascii_lowercase));
+        let mut names = SIGNATURES.iter().chain(&PROTECTED_TYPES);
+        self.found |=
+            names.any(|name| memmem::find(&self.tail, &name.to_ascii_lowercase()).is_some());
+        let searched = self.tail.len().saturating_sub(Self::TAIL_BYTES);
+        self.tail.drain(..searched);
+    }
+}
+
+/// Also in the forms of RFC 2231, such as `boundary*0`.
+fn has_boundary(parameters: &[Parameter]) -> bool {
+    parameters
+        .iter()
+        .any(|one| one.name.split('*').next() == Some("boundary"))
+}
+
+fn multipart(subtype: &str, parameters: &[Parameter]) -> BodyKind {
+    let mut all = parameters.iter().filter(|one| one.name == "boundary");
+    let boundary = all.next();
+    let boundary = boundary.map_or(&b""[..], |one| one.value.trim_ascii_end());
+    // Of several, some readers take the first and some the last.
+    let is_usable = (1..=BOUNDARY_BYTES_MAX).contains(&boundary.len())
+        && boundary.is_ascii()
+        && all.all(|other| other.value.trim_ascii_end() == boundary);
+    // RFC 1847: a signature covers the first part only.
+    let sealed_parts = match subtype {
+        "signed" => 1,
+        "encrypted" => u32::MAX,
+        _ => 0,
+    };
+    if is_usable {
+        BodyKind::Multipart {
+            boundary: boundary.to_vec(),
+            is_digest: subtype == "digest",
+            sealed_parts,
+        }
+    } else if sealed_parts > 0 {
+        BodyKind::SealedBody
+    } else if has_boundary(parameters) {
+        BodyKind::Opaque
+    } else {
+        BodyKind::NoParts
+    }
+}
+
+fn charset(subtype: &str, parameters: &[Parameter]) -> Charset {
+    let named = |one: &Parameter| one.name.trim_end_matches('*') == "charset";
+    let declared = parameters.iter().find(|one| named(one));
+    let is_ascii = |one: &Parameter| {
+        let names = |name: &&str| one.value.eq_ignore_ascii_case(name.as_bytes());
+        ASCII.iter().any(names)
+    };
+    match declared {
+        Some(one) if !one.value.is_empty() && !is_ascii(one) => Charset::Declared,
+        None if subtype != "plain" => Charset::MaybeInBody,
+        _ => Charset::Missing,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(block: &str) -> Option<Entity> {
+        Entity::read(block.as_bytes(), HeaderContext::Message)
+    }
+
+    #[test]
+    fn a_message_with_a_signature_field_is_sealed() {
+        for sealed in [
+            "DKIM-Signature: v=1; a=rsa-sha256\r\n",
+            "From: a@b\r\ndkim-signature : v=1\r\n",
+            "ARC-Seal: i=1\r\n",
+        ] {
+            assert_eq!(read(sealed).unwrap().kind, BodyKind::Sealed, "{sealed}");
+        }
+        assert!(!is_signed(b"Subject: x\r\n DKIM-Signature: y\r\n"));
+    }
+
+    #[test]
+    fn texts_are_known_with_their_charset_and_encoding() {
+        for (block, charset, encoding) in [
+            ("", Charset::Missing, Encoding::None),
+            ("Content-Type: text\r\n", Charset::Missing, Encoding::None),
+            (
+                "Content-Type: text/plain; charset=\"us-ascii\"\r\nContent-Transfer-Encoding: 8-bit\r\n",
+                Charset::Missing,
+                Encoding::None,
+            ),
+            (
+                "Content-Type: text/plain; charset=ANSI_X3.4-1968; boundary=b\r\nContent-Transfer-Encoding: \"base64\"\r\n",
+                Charset::Missing,
+                Encoding::Base64,
+            ),
+            (
+                "content-type: TEXT/HTML\r\ncontent-transfer-encoding: Quoted-Printable;\r\n",
+                Charset::MaybeInBody,
+                Encoding::QuotedPrintable,
+            ),
+            (
+                "Content-Type: text/html; CHARSET=latin1\r\nContent-Transfer-Encoding: BASE64\r\n",
+                Charset::Declared,
+                Encoding::Base64,
+            ),
+        ] {
+            let found = read(block).unwrap();
+            assert_eq!(
+                (found.kind, found.encoding),
+                (BodyKind::Text(charset), encoding)
+            );
+        }
+    }
+
+    #[test]
+    fn conflicting_fields_are_ambiguous() {
+        let twice = "Content-Transfer-Encoding: 8bit\r\n".repeat(2);
+        assert!(read(&twice).is_some());
+        assert_eq!(
+            read(&format!("{twice}Content-Transfer-Encoding: base64\r\n")),
+            None
+        );
+    }
+}

@@ -1,0 +1,173 @@
+//! Converts address lists to ASCII: display names become encoded words, and domains become
+//! A-labels.
+
+use std::borrow::Cow;
+
+use crate::Domain;
+
+use super::percent;
+use super::words::{Piece, Token, word};
+
+/// Special characters that end a word.
+const SPECIALS: &[u8] = b"()<>\",;:";
+
+/// Tokenizes an address list. Returns `None` if a local part is non-ASCII and so has no ASCII form
+/// (RFC 6531). With `forces_ascii`, such an address is percent-encoded instead.
+///
+/// Tokens are produced lazily, because a token takes far more memory than its text.
+pub(crate) fn tokens(value: &[u8], forces_ascii: bool) -> Option<impl Iterator<Item = Token<'_>>> {
+    let has_ascii_form = forces_ascii || lexemes(value).all(|lexeme| lexeme.has_ascii_form());
+    has_ascii_form.then(|| lexemes(value).flat_map(Lexeme::tokens))
+}
+
+/// A word, a special character, a comment, a quoted string or an address in angle brackets.
+struct Lexeme<'a> {
+    space: &'a [u8],
+    text: &'a [u8],
+    kind: LexemeKind,
+}
+
+enum LexemeKind {
+    /// Needs no conversion.
+    Plain,
+    Comment,
+    QuotedName,
+    QuotedLocalPart,
+    Address,
+    Word,
+}
+
+impl<'a> Lexeme<'a> {
+    fn has_ascii_form(&self) -> bool {
+        match self.kind {
+            LexemeKind::QuotedLocalPart => false,
+            LexemeKind::Address => address(self.text).is_some(),
+            _ => true,
+        }
+    }
+
+    fn tokens(self) -> impl Iterator<Item = Token<'a>> {
+        let Lexeme { space, text, kind } = self;
+        let inside = || Piece::text(&unquoted(&text[1..text.len() - 1]));
+        let mut comment = None;
+        let first = match kind {
+            LexemeKind::Plain | LexemeKind::QuotedLocalPart => Piece::Plain(percent::escape(text)),
+            LexemeKind::Comment => {
+                let close = Piece::Plain(b")"[..].into());
+                comment = Some([Token::new(b"", inside()), Token::new(b"", close)]);
+                Piece::Plain(b"("[..].into())
+            }
+            LexemeKind::QuotedName => inside(),
+            LexemeKind::Address => Piece::Plain(escaped_address(text).into()),
+            LexemeKind::Word => word(text, true),
+        };
+        std::iter::once(Token::new(space, first)).chain(comment.into_iter().flatten())
+    }
+}
+
+fn lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
+    let value = value.trim_ascii_end();
+    // After an unclosed delimiter, stop looking for that kind, to avoid quadratic time.
+    let (mut at, mut comments, mut quotes, mut brackets) = (0, true, true, true);
+    std::iter::from_fn(move || {
+        let rest = &value[at..];
+        let space = rest.iter().position(|b| !b.is_ascii_whitespace())?;
+        let (space, rest) = rest.split_at(space);
+        let closed = match rest[0] {
+            b'(' if comments => {
+                let end = closing(rest, b')');
+                comments = end.is_some();
+                end
+            }
+            b'"' if quotes => {
+                let end = closing(rest, b'"');
+                quotes = end.is_some();
+                end
+            }
+            b'<' if brackets => {
+                let end = memchr::memchr(b'>', rest).map(|end| end + 1);
+                brackets = end.is_some();
+                end
+            }
+            _ => None,
+        };
+        let end = closed.unwrap_or_else(|| {
+            let end = rest[1..]
+                .iter()
+                .position(|b| b.is_ascii_whitespace() || SPECIALS.contains(b));
+            match SPECIALS.contains(&rest[0]) {
+                true => 1,
+                false => end.map_or(rest.len(), |end| end + 1),
+            }
+        });
+        let text = &rest[..end];
+        at += space.len() + end;
+        let kind = match (rest[0], closed) {
+            _ if text.is_ascii() && !text.starts_with(b"=?") => LexemeKind::Plain,
+            (b'(', Some(_)) => LexemeKind::Comment,
+            (b'"', Some(_)) if value.get(at) == Some(&b'@') => LexemeKind::QuotedLocalPart,
+            (b'"', Some(_)) => LexemeKind::QuotedName,
+            _ if text.contains(&b'@') => LexemeKind::Address,
+            _ => LexemeKind::Word,
+        };
+        Some(Lexeme { space, text, kind })
+    })
+}
+
+/// Returns the offset just after the delimiter that closes the start of `text`. Comments may nest.
+fn closing(text: &[u8], closes: u8) -> Option<usize> {
+    let (mut depth, mut quoted) = (1_usize, false);
+    for (at, byte) in text.iter().enumerate().skip(1) {
+        if std::mem::take(&mut quoted) {
+            continue;
+        }
+        match *byte {
+            b'\\' => quoted = true,
+            byte if byte == closes => {
+                depth -= 1;
+                if depth == 0 {
+                    return Some(at + 1);
+                }
+            }
+            b'(' if closes == b')' => depth += 1,
+            _ => {}
+        }
+    }
+    None
+}
+
+/// Removes backslash escapes and line endings.
+fn unquoted(text: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(text.len());
+    let mut bytes = text.iter().filter(|byte| !matches!(byte, b'\r' | b'\n'));
+    while let Some(byte) = bytes.next() {
+        let plain = if *byte == b'\\' {
+            bytes.next()
+        } else {
+            Some(byte)
+        };
+        out.extend(plain);
+    }
+    out
+}
+
+/// The ASCII form of an address, with percent-encoding for whatever has none.
+fn escaped_address(text: &[u8]) -> Vec<u8> {
+    let at = text.iter().rposition(|b| *b == b'@').unwrap_or_default();
+    let text = [&percent::escape(&text[..at])[..], &text[at..]].concat();
+    let ascii = address(&text).unwrap_or_else(|| percent::escape(&text));
+    ascii.into_owned()
+}
+
+/// Converts the domain of an optionally bracketed address to A-labels. Returns `None` if the
+/// address has no ASCII form.
+fn address(text: &[u8]) -> Option<Cow<'_, [u8]>> {
+    let at = text.iter().rposition(|b| *b == b'@')?;
+    let (local, domain) = text.split_at(at + 1);
+    let name = domain.strip_suffix(b">").unwrap_or(domain);
+    let ascii = Domain::parse(std::str::from_utf8(name).ok()?).ok()?;
+    let mut out = local.is_ascii().then(|| local.to_vec())?;
+    out.extend_from_slice(ascii.as_str().as_bytes());
+    out.extend_from_slice(&domain[name.len()..]);
+    Some(out.into())
+}

@@ -1,0 +1,173 @@
+//! Splits header blocks into fields and rewrites them.
+
+use memchr::{memchr, memchr_iter};
+
+use crate::mime::field;
+use crate::mime::look::ContentScan;
+use crate::mime::{LINE_BYTES_MAX, NextHopSupport};
+
+/// A raw header field.
+#[derive(Clone, Copy, Debug)]
+pub struct Field<'a> {
+    /// The text before the first colon.
+    pub name: &'a [u8],
+    /// The text after the colon, including line endings.
+    pub value: &'a [u8],
+    /// The name, the colon and the value.
+    pub whole: &'a [u8],
+}
+
+impl Field<'_> {
+    /// Whether it has this name, in any letter case.
+    pub fn is(&self, name: &[u8]) -> bool {
+        self.name.eq_ignore_ascii_case(name)
+    }
+}
+
+/// Changes to apply to a header block when its body is converted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct HeaderChange {
+    /// The new Content-Transfer-Encoding.
+    pub(crate) encoding: Option<&'static str>,
+    /// The charset to declare for a text that has none.
+    pub(crate) charset: Option<&'static str>,
+    /// Add `MIME-Version` if it is missing.
+    pub(crate) version: bool,
+    /// The converted body is 7-bit, so an `8bit` or `binary` label becomes `7bit`.
+    pub(crate) is_ascii: bool,
+    /// The body becomes plain text. Its former type is kept as `X-Original-Content-Type`.
+    pub(crate) as_text: bool,
+    /// Addresses without an ASCII form are percent-encoded.
+    pub(crate) forces_ascii: bool,
+}
+
+/// Returns the fields of a header block. A line without a colon yields a field with an empty name.
+pub fn fields(block: &[u8]) -> impl Iterator<Item = Field<'_>> {
+    let mut rest = block;
+    std::iter::from_fn(move || {
+        if rest.is_empty() {
+            return None;
+        }
+        let folded = |end: &usize| !matches!(rest.get(end + 1), Some(b' ' | b'\t'));
+        let end = memchr_iter(b'\n', rest).find(folded);
+        let (whole, after) = rest.split_at(end.map_or(rest.len(), |end| end + 1));
+        rest = after;
+        let colon = memchr(b':', whole);
+        let (name, value) = colon.map_or((&b""[..], &b""[..]), |colon| {
+            (whole[..colon].trim_ascii_end(), &whole[colon + 1..])
+        });
+        Some(Field { name, value, whole })
+    })
+}
+
+/// Returns whether a header block or field has long lines or bytes that the next hop does not
+/// accept.
+pub(crate) fn needs_conversion(text: &[u8], support: NextHopSupport) -> bool {
+    let mut look = ContentScan::default();
+    look.push(text);
+    look.long_line() || look.eight_bit() && !(support.utf8_header && is_utf8(text))
+}
+
+/// SMTPUTF8 covers only UTF-8 (RFC 6532). Legacy charsets in a header are decoded unpredictably at
+/// any next hop.
+fn is_utf8(text: &[u8]) -> bool {
+    std::str::from_utf8(text).is_ok()
+}
+
+/// Returns the header block of a message, without the blank line.
+pub(crate) fn block(message: &[u8]) -> &[u8] {
+    let end = memchr::memmem::find(message, b"\r\n\r\n");
+    &message[..end.map_or(message.len(), |end| end + 2)]
+}
+
+/// Returns whether the message's header block is valid UTF-8, as SMTPUTF8 requires.
+pub fn has_utf8_header(message: &[u8]) -> bool {
+    is_utf8(block(message))
+}
+
+/// Writes the converted header block, without the blank line.
+pub(crate) fn rewrite(
+    block: &[u8],
+    support: NextHopSupport,
+    change: HeaderChange,
+    out: &mut Vec<u8>,
+) {
+    let (mut typed, mut encoded, mut versioned) = (false, false, false);
+    for one in fields(block) {
+        versioned |= one.is(b"MIME-Version");
+        let is_type = one.is(b"Content-Type");
+        if one.is(b"Content-Transfer-Encoding") {
+            let again = std::mem::replace(&mut encoded, true);
+            match change.encoding {
+                Some(_) if again => {}
+                Some(encoding) => encoding_field(encoding, out),
+                None if change.is_ascii && announces_eight_bits(one.value) => {
+                    encoding_field("7bit", out);
+                }
+                // An encoded word could change which encoding a reader finds here.
+                None if needs_conversion(one.whole, support) => mask(one.whole, out),
+                None => out.extend_from_slice(one.whole),
+            }
+        } else if is_type && change.as_text {
+            out.extend_from_slice(b"X-Original-");
+            field::rewrite(one, change.forces_ascii, out);
+        } else if let (true, Some(charset)) = (is_type, change.charset) {
+            if !std::mem::replace(&mut typed, true) {
+                field::parameters::write(one, Some(charset), out);
+            }
+        } else if !needs_conversion(one.whole, support) {
+            out.extend_from_slice(one.whole);
+        } else if one.name.is_ascii() {
+            field::rewrite(one, change.forces_ascii, out);
+        } else {
+            // An mbox line, which has no encoding.
+            mask(one.whole, out);
+        }
+    }
+    if change.version && !versioned {
+        out.extend_from_slice(b"MIME-Version: 1.0\r\n");
+    }
+    if let (Some(charset), false) = (change.charset, typed) {
+        out.extend_from_slice(
+            format!("Content-Type: text/plain; charset={charset}\r\n").as_bytes(),
+        );
+    }
+    if let (Some(encoding), false) = (change.encoding, encoded) {
+        encoding_field(encoding, out);
+    }
+}
+
+/// Upper bound on the bytes that [`rewrite`] adds to a header block for the transfer encoding
+/// and charset.
+pub(crate) fn growth_if_encoded(block: &[u8]) -> usize {
+    let longest = HeaderChange {
+        encoding: Some("quoted-printable"),
+        charset: Some("windows-1252"),
+        version: true,
+        ..HeaderChange::default()
+    };
+    let content_type = fields(block).find(|field| field.is(b"Content-Type"));
+    let before = content_type.map_or(&b""[..], |field| field.whole);
+    let mut after = Vec::new();
+    rewrite(before, NextHopSupport::default(), longest, &mut after);
+    after.len().saturating_sub(before.len())
+}
+
+/// Copies text with `?` for each 8-bit byte.
+fn mask(text: &[u8], out: &mut Vec<u8>) {
+    out.extend(
+        text.iter()
+            .map(|byte| if byte.is_ascii() { *byte } else { b'?' }),
+    );
+}
+
+fn encoding_field(encoding: &str, out: &mut Vec<u8>) {
+    out.extend_from_slice(format!("Content-Transfer-Encoding: {encoding}\r\n").as_bytes());
+}
+
+fn announces_eight_bits(value: &[u8]) -> bool {
+    let value = value.trim_ascii();
+    value.eq_ignore_ascii_case(b"8bit") || value.eq_ignore_ascii_case(b"binary")
+}
+
+const _: () = assert!(LINE_BYTES_MAX < crate::mime::HEADER_BYTES_MAX);

@@ -1,0 +1,137 @@
+//! The parts of a message that is in memory, for callers that inspect it and change nothing.
+
+use crate::mime::entity::{BodyKind, Entity};
+use crate::mime::field::parameters;
+use crate::mime::header::fields;
+use crate::mime::walk::{MimeParser, Visitor};
+
+/// A part that is not a multipart. An attached message is one part.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Part {
+    /// The type and subtype in lower case, or their default.
+    pub media_type: String,
+    /// The `charset` parameter in lower case.
+    pub charset: Option<String>,
+    /// The Content-Transfer-Encoding in lower case; empty without that field.
+    pub transfer_encoding: String,
+    /// Whether its Content-Disposition is `attachment`.
+    pub is_attachment: bool,
+    /// The body, still in its transfer encoding.
+    pub body: Vec<u8>,
+}
+
+/// The parts of a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Parts {
+    /// In the order of the message.
+    pub leaves: Vec<Part>,
+    /// Whether every multipart has a usable boundary and a closing delimiter.
+    pub is_complete: bool,
+}
+
+impl Parts {
+    /// Parses a message into parts. Returns `None` if the structure is ambiguous or exceeds the
+    /// limits of this crate.
+    pub fn parse(message: &[u8]) -> Option<Parts> {
+        let (mut walk, mut collector) = (MimeParser::inspecting(), Collector::default());
+        walk.push(message, &mut collector);
+        walk.finish(&mut collector);
+        (!walk.is_ambiguous()).then_some(Parts {
+            leaves: collector.leaves,
+            // A complete multipart has one preamble and one epilogue.
+            is_complete: collector.preambles_and_epilogues == 2 * collector.multiparts,
+        })
+    }
+}
+
+#[derive(Default)]
+struct Collector {
+    leaves: Vec<Part>,
+    current: Option<Part>,
+    multiparts: usize,
+    preambles_and_epilogues: usize,
+}
+
+impl Visitor for Collector {
+    fn entity(&mut self, entity: &Entity, header: &[u8], _: Option<&[u8]>) {
+        let read = |name: &[u8]| {
+            let field = fields(header).find(|field| field.is(name));
+            let parsed = field.and_then(|field| parameters::read(field.value));
+            parsed.unwrap_or_default()
+        };
+        let (declared, parameters) = read(b"Content-Type");
+        if declared.starts_with("multipart/") {
+            self.multiparts += 1;
+            return;
+        }
+        let media_type = match declared.as_str() {
+            "" if entity.kind == BodyKind::Message => "message/rfc822",
+            "" => "text/plain",
+            declared => declared,
+        };
+        let charset = parameters.iter().find(|one| one.name == "charset");
+        self.current = Some(Part {
+            media_type: media_type.to_owned(),
+            charset: charset.map(|one| String::from_utf8_lossy(&one.value).to_ascii_lowercase()),
+            transfer_encoding: read(b"Content-Transfer-Encoding").0,
+            is_attachment: read(b"Content-Disposition").0 == "attachment",
+            body: Vec::new(),
+        });
+    }
+
+    fn preamble_or_epilogue(&mut self) {
+        self.preambles_and_epilogues += 1;
+    }
+
+    fn text(&mut self, bytes: &[u8]) {
+        if let Some(part) = &mut self.current {
+            part.body.extend_from_slice(bytes);
+        }
+    }
+
+    fn end(&mut self, _: bool) {
+        self.leaves.extend(self.current.take());
+    }
+
+    fn delimiter(&mut self, _: &[u8], _: &[u8]) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MESSAGE: &str = "DKIM-Signature: v=1\r\nContent-Type: multipart/mixed; boundary=b\r\n\r\n\
+        preamble\r\n--b\r\nContent-Type: Text/HTML; charset=\"UTF-8\"\r\n\
+        Content-Transfer-Encoding: Base64\r\n\r\nYQ==\r\n\
+        --b\r\nContent-Type: message/rfc822\r\nContent-Disposition: attachment\r\n\r\n\
+        Subject: inner\r\n\r\ntext\r\n--b--\r\n";
+
+    #[test]
+    fn signed_messages_are_entered_and_attached_ones_are_not() {
+        let parts = Parts::parse(MESSAGE.as_bytes()).unwrap();
+        let html = Part {
+            media_type: "text/html".into(),
+            charset: Some("utf-8".into()),
+            transfer_encoding: "base64".into(),
+            is_attachment: false,
+            body: b"YQ==".to_vec(),
+        };
+        let attached = Part {
+            media_type: "message/rfc822".into(),
+            charset: None,
+            transfer_encoding: String::new(),
+            is_attachment: true,
+            body: b"Subject: inner\r\n\r\ntext".to_vec(),
+        };
+        assert_eq!(parts.leaves, [html, attached]);
+        assert!(parts.is_complete);
+    }
+
+    #[test]
+    fn a_multipart_needs_a_boundary_and_its_closing_delimiter() {
+        for missing in ["--b--\r\n", "; boundary=b"] {
+            let parts = Parts::parse(MESSAGE.replace(missing, "").as_bytes()).unwrap();
+            assert!(!parts.is_complete, "{missing}");
+        }
+    }
+}

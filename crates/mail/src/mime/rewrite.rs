@@ -1,0 +1,132 @@
+//! The second pass, which writes the converted message.
+
+use std::sync::Arc;
+
+use crate::mime::encode::Encoder;
+use crate::mime::entity::{BodyKind, Entity};
+use crate::mime::header::{self, HeaderChange};
+use crate::mime::survey::{Action, ConversionPlan};
+use crate::mime::walk::{MimeParser, Visitor};
+
+/// Converts a message according to its plan. The chunks may differ from those of the first pass.
+#[derive(Debug)]
+pub struct Rewriter {
+    walk: MimeParser,
+    writer: Writer,
+    /// Whether the output so far ends with a line ending.
+    ends_with_newline: bool,
+}
+
+impl Rewriter {
+    /// Creates a rewriter for a plan that requires changes.
+    pub fn new(plan: Arc<ConversionPlan>) -> Rewriter {
+        Rewriter {
+            walk: if plan.is_flat {
+                MimeParser::flat()
+            } else {
+                MimeParser::default()
+            },
+            ends_with_newline: true,
+            writer: Writer {
+                plan,
+                done: 0,
+                events: 0,
+                encoder: None,
+                out: Vec::new(),
+            },
+        }
+    }
+
+    /// Converts the next chunk and returns the output that is ready.
+    pub fn push(&mut self, piece: &[u8]) -> Vec<u8> {
+        // Most messages grow only slightly; larger growth costs a reallocation.
+        self.writer.out.reserve(piece.len() + piece.len() / 8);
+        self.walk.push(piece, &mut self.writer);
+        self.take_output()
+    }
+
+    /// Ends the message and returns the remaining output, adding a final line ending if it is
+    /// missing.
+    pub fn finish(mut self) -> Vec<u8> {
+        self.walk.finish(&mut self.writer);
+        let mut out = self.take_output();
+        if !self.ends_with_newline {
+            out.extend_from_slice(b"\r\n");
+        }
+        out
+    }
+
+    fn take_output(&mut self) -> Vec<u8> {
+        let out = std::mem::take(&mut self.writer.out);
+        self.ends_with_newline = out
+            .last()
+            .map_or(self.ends_with_newline, |last| *last == b'\n');
+        out
+    }
+}
+
+#[derive(Debug)]
+struct Writer {
+    plan: Arc<ConversionPlan>,
+    /// Number of plan actions already applied.
+    done: usize,
+    events: u32,
+    /// Encoder for the current body, or `None` to copy it.
+    encoder: Option<Encoder>,
+    out: Vec<u8>,
+}
+
+impl Writer {
+    /// Advances to the next event and returns its planned action.
+    fn begin(&mut self) -> Option<Action> {
+        self.events += 1;
+        let next = self.plan.actions.get(self.done);
+        let action = next.filter(|(event, _)| *event == self.events);
+        let action = action.map(|(_, action)| *action);
+        self.done += usize::from(action.is_some());
+        self.encoder = action.map(Action::encoder);
+        action
+    }
+}
+
+impl Visitor for Writer {
+    fn entity(&mut self, entity: &Entity, fields: &[u8], blank: Option<&[u8]>) {
+        let action = self.begin();
+        if entity.is_copied(self.plan.forces_ascii) {
+            self.out.extend_from_slice(fields);
+            return self.out.extend_from_slice(blank.unwrap_or_default());
+        }
+        let change = action.map(Action::change).unwrap_or_default();
+        let is_tree = matches!(entity.kind, BodyKind::Multipart { .. });
+        let change = HeaderChange {
+            version: entity.is_message && (change.encoding.is_some() || is_tree),
+            is_ascii: self.plan.is_ascii,
+            forces_ascii: self.plan.forces_ascii,
+            ..change
+        };
+        header::rewrite(fields, self.plan.support, change, &mut self.out);
+        self.out.extend_from_slice(blank.unwrap_or(b"\r\n"));
+    }
+
+    fn preamble_or_epilogue(&mut self) {
+        self.begin();
+    }
+
+    fn text(&mut self, bytes: &[u8]) {
+        match &mut self.encoder {
+            None => self.out.extend_from_slice(bytes),
+            Some(encoder) => encoder.push(bytes, &mut self.out),
+        }
+    }
+
+    fn end(&mut self, _: bool) {
+        if let Some(encoder) = self.encoder.take() {
+            encoder.finish(&mut self.out);
+        }
+    }
+
+    fn delimiter(&mut self, line_end: &[u8], line: &[u8]) {
+        self.out.extend_from_slice(line_end);
+        self.out.extend_from_slice(line);
+    }
+}

@@ -1,0 +1,124 @@
+//! How much of the disk the history may use, and its metrics.
+
+use std::sync::atomic::Ordering;
+
+use history::{Retention, Statistics};
+use metrics::{counter, gauge};
+
+use crate::history_service::handle::{History, HistorySettings};
+
+/// The history leaves this share of the disk free for mail, so that it has shrunk before a burst is
+/// refused.
+const MARGIN_PERCENT: u64 = 5;
+/// Maximum free-space margin in bytes: seconds of mail at any disk's write rate.
+const MARGIN_BYTES_MAX: u64 = 1 << 30;
+/// Granularity of the budget in bytes, so that it does not change with every message. One step is
+/// kept even on a full disk.
+const STEP_BYTES: u64 = 1 << 20;
+
+/// Capacity and free space of the queue's disk, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Disk {
+    /// Total size, or 0 if not yet known.
+    pub limit: u64,
+    /// Bytes that can be written before mail is rejected.
+    pub available: u64,
+}
+
+/// Computes the retention limits. `used` is the history's size in bytes when the disk was measured.
+fn retention(settings: Option<HistorySettings>, disk: Disk, used: u64) -> Retention {
+    let (days, percent) = settings.map_or((u32::MAX, 100), |it| {
+        (it.days, it.max_share_percent.min(100))
+    });
+    if disk.limit == 0 {
+        return Retention {
+            days,
+            max_bytes: u64::MAX,
+        };
+    }
+    let margin = (disk.limit / 100 * MARGIN_PERCENT).min(MARGIN_BYTES_MAX);
+    let steps = ((used + disk.available).saturating_sub(margin) / STEP_BYTES).max(1);
+    Retention {
+        days,
+        max_bytes: (steps * STEP_BYTES).min(disk.limit / 100 * u64::from(percent)),
+    }
+}
+
+impl History {
+    /// Applies the settings and updates the metrics. `previous` is the last result of this
+    /// function.
+    pub(crate) fn apply_budget(&self, disk: Disk, previous: Statistics) -> Statistics {
+        let Ok(store) = self.store() else {
+            return previous;
+        };
+        let now = store.statistics();
+        // The disk may have been measured before the last deletion, whose bytes must not be
+        // subtracted twice.
+        let limits = retention(
+            *self.config.settings.borrow(),
+            disk,
+            now.disk_bytes.max(previous.disk_bytes),
+        );
+        if limits.days == 0 {
+            for shard in store.shards() {
+                self.omit(shard, store.last_index(shard));
+            }
+        }
+        store.set_retention(limits);
+        self.on.store(limits.days > 0, Ordering::Release);
+
+        let more = |of: fn(&Statistics) -> u64| of(&now).saturating_sub(of(&previous));
+        counter!("postroad_events_written_total").increment(more(|it| it.appended));
+        counter!("postroad_events_backfilled_total").increment(more(|it| it.imported));
+        counter!("postroad_events_lost_total", "cause" => "overflow")
+            .increment(more(|it| it.lost_to_overflow));
+        counter!("postroad_events_lost_total", "cause" => "write")
+            .increment(more(|it| it.lost_to_write_errors));
+        counter!("postroad_events_lost_total", "cause" => "damage")
+            .increment(more(|it| it.lost_to_damage));
+        let gaps = store.shards().into_iter().map(|shard| {
+            let gaps = store.gaps(shard).into_iter();
+            gaps.filter(|gap| !self.start.is_before_start(shard, *gap.start(), *gap.end()))
+                .count()
+        });
+        gauge!("postroad_history_gaps").set(gaps.sum::<usize>() as f64);
+        gauge!("postroad_history_events").set(now.events as f64);
+        gauge!("postroad_history_bytes").set(now.disk_bytes as f64);
+        gauge!("postroad_history_limit_bytes").set(limits.max_bytes.min(disk.limit) as f64);
+        now
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_history_shrinks_before_mail_is_refused() {
+        let settings = Some(HistorySettings {
+            days: 7,
+            max_share_percent: 15,
+        });
+        let mib = |settings, room: u64, used: u64| {
+            let disk = Disk {
+                limit: 1_000 << 20,
+                available: room << 20,
+            };
+            retention(settings, disk, used << 20).max_bytes >> 20
+        };
+        assert_eq!(mib(settings, 800, 0), 150);
+        assert_eq!(mib(settings, 50, 150), 150);
+        assert_eq!(mib(settings, 20, 150), 120);
+        assert_eq!(
+            mib(settings, 50, 120),
+            120,
+            "it stops once the margin is free"
+        );
+        assert_eq!(mib(settings, 0, 30), 1);
+        assert_eq!(
+            mib(None, 400, 400),
+            750,
+            "a restart deletes nothing by default limits"
+        );
+    }
+}

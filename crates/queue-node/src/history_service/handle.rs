@@ -1,0 +1,257 @@
+//! The history as the threads of a queue node use it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use events::{Event, Kind, Reason};
+use history::Store;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tonic::Status;
+
+use crate::history_service::start::HistoryStart;
+
+/// How long a metadata flush waits for the history. After that it goes ahead, and a crash may leave
+/// a gap.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a closing node waits for running queries.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Threads for searches and reports, each of which may take seconds and 100 MB.
+const SEARCH_THREADS: usize = 4;
+/// Threads for cursors and backfill. They are separate so that searches cannot stall webhooks.
+const CURSOR_THREADS: usize = 4;
+/// How long a query waits for a thread before it is refused.
+const THREAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum concurrent reads. Every webhook and every `log --follow` keeps one waiting per shard.
+pub const READERS_MAX: usize = 16_384;
+
+/// How much history a cluster keeps.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HistorySettings {
+    /// Days; 0 turns the history off.
+    pub days: u32,
+    /// The largest share of the queue's disk, percent.
+    pub max_share_percent: u32,
+}
+
+/// How the history is connected to the rest of the program.
+#[derive(Clone)]
+pub struct HistoryConfig {
+    /// The settings as they change. Until they are known, events are recorded and deleted only for
+    /// lack of space.
+    pub settings: watch::Receiver<Option<HistorySettings>>,
+    /// Receives unknown-recipient bounces from the recipient's own mail host, for shards that this
+    /// node leads. Works even when the history is disabled.
+    pub bounces: Option<mpsc::Sender<Event>>,
+}
+
+impl Default for HistoryConfig {
+    fn default() -> Self {
+        Self {
+            settings: watch::channel(None).1,
+            bounces: None,
+        }
+    }
+}
+
+/// The history of one queue node. Only the methods that say so block.
+pub struct History {
+    /// The store, or why there is none.
+    store: Mutex<Result<Arc<Store>, String>>,
+    /// The shards of which this node has a replica. The store also has those that are being handed
+    /// over.
+    hosted: Mutex<BTreeSet<u32>>,
+    pub(crate) config: HistoryConfig,
+    /// Whether the history is enabled. Updated only after the store's retention, because a disabled
+    /// store drops events.
+    pub(crate) on: AtomicBool,
+    pub(crate) start: HistoryStart,
+    /// The time that the replicas had reached when the node started, or 0.
+    pub(crate) last_ms: u64,
+    /// For each shard, changes when it has new events.
+    pub(crate) changes: Vec<watch::Sender<()>>,
+    /// Set when another node is waiting to hand over its history, so that backfill skips its
+    /// backoff.
+    pub(crate) offered: AtomicBool,
+    pub(crate) searches: Arc<Semaphore>,
+    pub(crate) cursors: Arc<Semaphore>,
+    pub(crate) readers: Semaphore,
+}
+
+impl History {
+    /// Opens the history in a data directory. `applied` has the last applied entry of each replica,
+    /// and `last_ms` the latest time among them, or 0. Blocking.
+    pub fn open(
+        data: &Path,
+        config: HistoryConfig,
+        shards: u32,
+        applied: &BTreeMap<u32, u64>,
+        last_ms: u64,
+    ) -> Arc<History> {
+        let directory = data.join("history");
+        let store = Store::open(&directory).map(Arc::new).map_err(|error| {
+            format!("the history in {} cannot be opened: {error}; repair or remove the directory and restart the node", directory.display())
+        });
+        let changes: Vec<_> = (0..shards).map(|_| watch::Sender::new(())).collect();
+        let senders = changes.clone();
+        match &store {
+            Ok(store) => store.on_events(move |shard| {
+                if let Some(sender) = senders.get(shard as usize) {
+                    sender.send_replace(());
+                }
+            }),
+            Err(reason) => tracing::error!(%reason, "this node runs without a history"),
+        }
+        let on = config
+            .settings
+            .borrow()
+            .is_none_or(|settings| settings.days > 0);
+        let history = History {
+            on: AtomicBool::new(on),
+            store: Mutex::new(store),
+            hosted: Mutex::default(),
+            config,
+            start: HistoryStart::load(data, shards, applied),
+            last_ms,
+            changes,
+            offered: AtomicBool::new(false),
+            searches: Arc::new(Semaphore::new(SEARCH_THREADS)),
+            cursors: Arc::new(Semaphore::new(CURSOR_THREADS)),
+            readers: Semaphore::new(READERS_MAX),
+        };
+        history.start.save();
+        for (shard, index) in applied {
+            history.host(*shard, *index);
+        }
+        Arc::new(history)
+    }
+
+    /// Registers a local replica that continues after entry `applied`. Events missing up to there
+    /// become a gap.
+    pub fn host(&self, shard: u32, applied: u64) {
+        self.hosted().insert(shard);
+        if let Ok(store) = self.store() {
+            store.skip_to(shard, applied);
+        }
+    }
+
+    /// Unregisters a removed replica. The shard's history is kept until the other replicas have it.
+    pub fn retire(&self, shard: u32) {
+        self.hosted().remove(&shard);
+    }
+
+    /// Whether this node has no history of any shard.
+    pub fn is_empty(&self) -> bool {
+        self.store()
+            .ok()
+            .is_none_or(|store| store.shards().is_empty())
+    }
+
+    /// Whether events are kept.
+    pub fn is_on(&self) -> bool {
+        self.on.load(Ordering::Acquire)
+    }
+
+    /// Records all events of these entries.
+    pub fn record(&self, shard: u32, entries: RangeInclusive<u64>, events: Vec<Event>) {
+        match self.store() {
+            Ok(store) => store.append(shard, entries, events),
+            Err(_) => metrics::counter!("postroad_events_lost_total", "cause" => "write")
+                .increment(events.len() as u64),
+        }
+    }
+
+    /// Records that the entries up to `index` were applied while the history was disabled.
+    pub fn omit(&self, shard: u32, index: u64) {
+        self.start.raise(shard, index);
+    }
+
+    /// Passes on the events that [`HistoryConfig::bounces`] wants.
+    pub fn forward_bounces(&self, events: &[Event]) {
+        let Some(bounces) = &self.config.bounces else {
+            return;
+        };
+        for event in events.iter().filter(|event| event.kind == Kind::Bounced) {
+            let own_host = event.attempt().filter(|attempt| !attempt.smart_host);
+            let unknown =
+                own_host.is_some_and(|attempt| attempt.reason == Some(Reason::UnknownRecipient));
+            if unknown && bounces.try_send(event.clone()).is_err() {
+                metrics::counter!("postroad_bounces_unprocessed_total").increment(1);
+            }
+        }
+    }
+
+    /// Makes recorded events durable. Call it before a metadata flush: only later entries are
+    /// applied again after a crash. Blocking, for a second at most.
+    pub fn sync(&self) {
+        if self.is_on() && self.store().is_ok_and(|store| !store.sync(SYNC_TIMEOUT)) {
+            metrics::counter!("postroad_history_sync_failures_total").increment(1);
+        }
+    }
+
+    /// Closes the store, so that it can be opened again while connections still hold this value.
+    /// Returns false if a query still uses it. Blocking.
+    pub fn close(&self) -> bool {
+        let store = std::mem::replace(
+            &mut *lock(&self.store),
+            Err("the queue node is stopping".into()),
+        );
+        for sender in &self.changes {
+            sender.send_replace(());
+        }
+        self.start.save();
+        let Ok(store) = store else { return true };
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        while Arc::strong_count(&store) > 1 && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        Arc::into_inner(store).is_some()
+    }
+
+    /// The result must not be held across an `await`, because [`History::close`] waits for it.
+    pub(crate) fn store(&self) -> Result<Arc<Store>, Status> {
+        lock(&self.store).clone().map_err(Status::unavailable)
+    }
+
+    pub(crate) fn hosted(&self) -> MutexGuard<'_, BTreeSet<u32>> {
+        lock(&self.hosted)
+    }
+
+    /// Runs `work` on the store in a blocking thread, limited by the `threads` semaphore.
+    pub(crate) async fn query<T: Send + 'static>(
+        &self,
+        threads: &Arc<Semaphore>,
+        work: impl FnOnce(&Store) -> Result<T, history::Error> + Send + 'static,
+    ) -> Result<T, Status> {
+        let Ok(Ok(permit)) =
+            tokio::time::timeout(THREAD_TIMEOUT, threads.clone().acquire_owned()).await
+        else {
+            return Err(Status::resource_exhausted(
+                "the node is busy with other history queries; try again later",
+            ));
+        };
+        let store = self.store()?;
+        let done = tokio::task::spawn_blocking(move || {
+            // The work goes on if the caller leaves, so the permit stays with it.
+            let _permit = permit;
+            work(&store)
+        });
+        match done.await {
+            Ok(Ok(answer)) => Ok(answer),
+            Ok(Err(error @ history::Error::TooManyRows)) => {
+                Err(Status::out_of_range(error.to_string()))
+            }
+            Ok(Err(error)) => Err(Status::unavailable(error.to_string())),
+            Err(error) => Err(Status::internal(format!(
+                "the history query failed: {error}"
+            ))),
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,120 @@
+//! Deletes the history of a replica that this node gave up, once the other replicas need none of
+//! it.
+//!
+//! A leaving node stays in the cluster until then, so history survives even if all replicas of a
+//! shard move at once.
+
+use std::time::{Duration, Instant};
+
+use proto::v1;
+use tokio::task::JoinSet;
+use tonic::Code;
+
+use crate::history_service::handle::History;
+use crate::history_service::peers::Peers;
+
+/// How long the other replicas may make no copy progress before the history is deleted anyway, so
+/// that a node can always leave.
+const STALL_MAX: Duration = Duration::from_secs(300);
+
+/// State of a history handover: the peers' last known gaps, and since when they are unchanged.
+#[derive(Default)]
+pub struct Handover {
+    gaps: Vec<v1::EntryRange>,
+    since: Option<Instant>,
+}
+
+impl Handover {
+    pub async fn run(&mut self, history: &History, peers: &Peers) {
+        let mut retired = history
+            .store()
+            .map(|store| store.shards())
+            .unwrap_or_default();
+        retired.retain(|shard| !history.hosted().contains(shard));
+        if retired.is_empty() {
+            self.since = None;
+            return;
+        }
+        let (copies, keeps_none) = survey(peers).await;
+        let mut gaps: Vec<_> = copies.iter().flat_map(|copy| copy.gaps.clone()).collect();
+        gaps.sort_by_key(|gap| (gap.first, gap.last));
+        if gaps != self.gaps {
+            (self.gaps, self.since) = (gaps, None);
+        }
+        let stalled = self.since.get_or_insert_with(Instant::now).elapsed() >= STALL_MAX;
+        for shard in retired {
+            let missing = missing(&copies, shard);
+            let needed = match missing.is_empty() {
+                true => !keeps_none,
+                false => has_any(history, shard, missing).await,
+            };
+            if needed && !stalled {
+                continue;
+            }
+            if needed {
+                tracing::warn!(
+                    shard,
+                    "the history of a former replica is deleted although other nodes did not copy all of it; check their disks"
+                );
+            }
+            // The lock keeps the replica from coming back between the check and the removal.
+            let hosted = history.hosted();
+            if !hosted.contains(&shard)
+                && let Ok(store) = history.store()
+            {
+                store.remove_shard(shard);
+            }
+        }
+    }
+}
+
+/// The replicas on the nodes that answer, and whether some node keeps no history at all.
+async fn survey(peers: &Peers) -> (Vec<v1::ShardCoverage>, bool) {
+    let mut calls = JoinSet::new();
+    for (_, mut peer) in peers.all() {
+        calls.spawn(async move { peer.coverage(v1::CoverageRequest {}).await });
+    }
+    let (mut copies, mut keeps_none) = (Vec::new(), false);
+    while let Some(Ok(answer)) = calls.join_next().await {
+        match answer {
+            Ok(answer) => copies.extend(answer.into_inner().shards),
+            Err(status) => {
+                keeps_none |= matches!(
+                    status.code(),
+                    Code::Unimplemented | Code::FailedPrecondition
+                )
+            }
+        }
+    }
+    (copies, keeps_none)
+}
+
+/// Returns the entry ranges that the shard's replicas lack, including those they have not reached.
+/// Empty only if no replica responded.
+fn missing(copies: &[v1::ShardCoverage], shard: u32) -> Vec<v1::EntryRange> {
+    let mut missing = Vec::new();
+    for copy in copies.iter().filter(|copy| copy.shard == shard) {
+        missing.extend_from_slice(&copy.gaps);
+        missing.push(v1::EntryRange {
+            first: copy.last_index + 1,
+            last: u64::MAX,
+        });
+    }
+    missing
+}
+
+async fn has_any(history: &History, shard: u32, ranges: Vec<v1::EntryRange>) -> bool {
+    let found = history.query(&history.cursors, move |store| {
+        for range in ranges {
+            if !store
+                .export(shard, range.first..=range.last)?
+                .bytes
+                .is_empty()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    });
+    found.await.unwrap_or(true)
+}

@@ -1,0 +1,250 @@
+//! The gRPC service History.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use events::{Detail, Dimension, DomainPartition, Event, EventId, Filter, ReportQuery};
+use proto::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX};
+use proto::identity::tenant_scope;
+use proto::v1::{self, history_server};
+use proto::{Permission, Role, require};
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tonic::{Request, Response, Status};
+
+use crate::history_service::handle::{History, READERS_MAX};
+
+/// Maximum request size in bytes. A filter holds only a few addresses and names, and waiting reads
+/// keep theirs in memory.
+const REQUEST_BYTES_MAX: usize = 32 << 10;
+/// A waiting read looks for events no more often than this, so that a filter that seldom matches
+/// costs little.
+const READ_INTERVAL: Duration = Duration::from_millis(100);
+
+type Answer<T> = Result<Response<T>, Status>;
+
+impl History {
+    /// The service, for the node's client port.
+    pub fn service(self: Arc<Self>) -> history_server::HistoryServer<History> {
+        history_server::HistoryServer::from_arc(self).max_decoding_message_size(REQUEST_BYTES_MAX)
+    }
+
+    /// Checks that this node can answer for these shards.
+    fn check(&self, shards: &[u32]) -> Result<(), Status> {
+        if !self.is_on() {
+            return Err(Status::failed_precondition(
+                "the history is turned off; set spec.events.days of the RelayCluster above 0",
+            ));
+        }
+        let hosted = self.hosted();
+        match shards.iter().find(|shard| !hosted.contains(*shard)) {
+            Some(shard) => {
+                self.changes_of(*shard)?;
+                Err(Status::unavailable(format!(
+                    "the node has no replica of shard {shard}"
+                )))
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn changes_of(&self, shard: u32) -> Result<tokio::sync::watch::Receiver<()>, Status> {
+        let unknown = || {
+            format!(
+                "shard {shard} does not exist; the queue has {}, numbered from 0",
+                self.changes.len()
+            )
+        };
+        let sender = self
+            .changes
+            .get(shard as usize)
+            .ok_or_else(|| Status::invalid_argument(unknown()))?;
+        Ok(sender.subscribe())
+    }
+
+    fn is_shown(&self, event: &Event) -> bool {
+        match &event.detail {
+            Detail::Gap(gap) => {
+                !self
+                    .start
+                    .is_before_start(event.id.shard, gap.first_index, event.id.index)
+            }
+            _ => true,
+        }
+    }
+
+    fn encode(&self, events: &[Event]) -> Vec<v1::Event> {
+        events
+            .iter()
+            .filter(|event| self.is_shown(event))
+            .map(v1::Event::from)
+            .collect()
+    }
+}
+
+/// Checks the caller's right. Returns the request, and the tenant that the caller is confined to.
+fn authorize<T>(request: Request<T>) -> Result<(T, Option<String>), Status> {
+    require(&request, Permission::History)?;
+    let tenant = tenant_scope(&request);
+    Ok((request.into_inner(), tenant))
+}
+
+fn scoped(filter: Option<v1::EventFilter>, tenant: Option<String>) -> Result<Filter, Status> {
+    let mut filter =
+        Filter::try_from(filter.unwrap_or_default()).map_err(Status::invalid_argument)?;
+    filter.tenant = tenant.or(filter.tenant);
+    Ok(filter)
+}
+
+#[tonic::async_trait]
+impl history_server::History for History {
+    async fn find(
+        &self,
+        request: Request<v1::FindEventsRequest>,
+    ) -> Answer<v1::FindEventsResponse> {
+        let (request, tenant) = authorize(request)?;
+        let (shards, limit) = (request.shards, request.limit as usize);
+        let filter = scoped(request.filter, tenant)?;
+        self.check(&shards)?;
+        if limit > HISTORY_EVENTS_MAX {
+            return Err(Status::invalid_argument(format!(
+                "a search returns at most {HISTORY_EVENTS_MAX} events; lower the limit and narrow the time span"
+            )));
+        }
+        // Each shard may have one gap that is not shown.
+        let wanted = limit + self.changes.len();
+        let found = self
+            .query(&self.searches, move |store| {
+                store.find(&shards, &filter, wanted)
+            })
+            .await?;
+        let mut events = self.encode(&found);
+        events.drain(..events.len().saturating_sub(limit));
+        Ok(Response::new(v1::FindEventsResponse { events }))
+    }
+
+    async fn read(
+        &self,
+        request: Request<v1::ReadEventsRequest>,
+    ) -> Answer<v1::ReadEventsResponse> {
+        let (request, tenant) = authorize(request)?;
+        let filter = scoped(request.filter, tenant)?;
+        let mut after = EventId::from(request.after.unwrap_or_default());
+        let limit = (request.limit as usize).clamp(1, HISTORY_EVENTS_MAX);
+        let deadline =
+            Instant::now() + Duration::from_millis(request.wait_ms).min(HISTORY_WAIT_MAX);
+        let needed = (!request.any_copy).then_some(after.shard);
+        let mut changes = self.changes_of(after.shard)?;
+        let _reader = self.readers.try_acquire().map_err(|_| {
+            Status::resource_exhausted(format!(
+                "the node already serves {READERS_MAX} readers of events; try again later"
+            ))
+        })?;
+        loop {
+            self.check(needed.as_slice())?;
+            let (began, filter) = (Instant::now(), filter.clone());
+            let page = self
+                .query(&self.cursors, move |store| {
+                    store.read(after, &filter, limit)
+                })
+                .await?;
+            let events = self.encode(&page.events);
+            let waits = events.is_empty() && page.at_end && began < deadline;
+            if !waits || timeout_at(deadline, changes.changed()).await.is_err() {
+                return Ok(Response::new(v1::ReadEventsResponse {
+                    events,
+                    next: Some(page.next.into()),
+                    at_end: page.at_end,
+                }));
+            }
+            after = page.next;
+            sleep_until(deadline.min(began + READ_INTERVAL)).await;
+        }
+    }
+
+    async fn seek(&self, request: Request<v1::SeekEventsRequest>) -> Answer<v1::EventId> {
+        let (v1::SeekEventsRequest { shard, time_ms }, _) = authorize(request)?;
+        self.check(&[shard])?;
+        let cursor = self
+            .query(&self.cursors, move |store| store.seek(shard, time_ms))
+            .await?;
+        Ok(Response::new(cursor.into()))
+    }
+
+    async fn report(&self, request: Request<v1::ReportRequest>) -> Answer<v1::ReportResponse> {
+        let (request, tenant) = authorize(request)?;
+        let mut query = ReportQuery::try_from(request.query.unwrap_or_default())
+            .map_err(Status::invalid_argument)?;
+        query.tenant = tenant.or(query.tenant);
+        if query.by.len() > Dimension::ALL.len() {
+            return Err(Status::invalid_argument(
+                "the report repeats a column; name each column once",
+            ));
+        }
+        let (shards, part) = (
+            request.shards,
+            DomainPartition {
+                depth: request.part_depth,
+                index: request.part_index,
+            },
+        );
+        self.check(&shards)?;
+        let mut table = self
+            .query(&self.searches, move |store| {
+                store.report_part(&shards, &query, part)
+            })
+            .await?;
+        table.gaps.retain(|gap| self.is_shown(gap));
+        let encoded = self
+            .query(&self.cursors, move |_| Ok(table.to_bytes()))
+            .await?;
+        Ok(Response::new(v1::ReportResponse {
+            table: encoded.into(),
+        }))
+    }
+
+    async fn coverage(
+        &self,
+        request: Request<v1::CoverageRequest>,
+    ) -> Answer<v1::CoverageResponse> {
+        if require(&request, Permission::History)?.role == Role::Queue {
+            self.offered.store(true, Relaxed);
+        }
+        self.check(&[])?;
+        let (store, hosted) = (self.store()?, self.hosted().clone());
+        let shards = hosted.into_iter().map(|shard| v1::ShardCoverage {
+            shard,
+            last_index: store.last_index(shard),
+            gaps: store
+                .gaps(shard)
+                .iter()
+                .map(|gap| v1::EntryRange {
+                    first: *gap.start(),
+                    last: *gap.end(),
+                })
+                .collect(),
+        });
+        Ok(Response::new(v1::CoverageResponse {
+            shards: shards.collect(),
+        }))
+    }
+
+    async fn export(
+        &self,
+        request: Request<v1::ExportEventsRequest>,
+    ) -> Answer<v1::ExportEventsResponse> {
+        require(&request, Permission::Peer)?;
+        let v1::ExportEventsRequest { shard, entries } = request.into_inner();
+        let v1::EntryRange { first, last } = entries.unwrap_or_default();
+        let export = self
+            .query(&self.cursors, move |store| {
+                store.export(shard, first..=last)
+            })
+            .await?;
+        Ok(Response::new(v1::ExportEventsResponse {
+            events: export.bytes.into(),
+            next_index: export.next_index,
+            start_index: self.start.index_for(shard),
+        }))
+    }
+}

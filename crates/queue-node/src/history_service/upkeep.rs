@@ -1,0 +1,73 @@
+//! The history's background work.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use history::Statistics;
+use proto::{NodeTls, v1};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::history_service::backfill::Backfill;
+use crate::history_service::budget::Disk;
+use crate::history_service::clock::RetentionClock;
+use crate::history_service::handle::History;
+use crate::history_service::handover::Handover;
+use crate::history_service::peers::Peers;
+
+/// How often the disk and the gaps are checked. A check that finds nothing to do reads only memory.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+impl History {
+    /// Runs the background tasks until dropped. `own` is this node's ID. `disk` receives the
+    /// history's size in bytes and returns the disk's state.
+    pub async fn upkeep(
+        self: Arc<Self>,
+        own: u64,
+        tls: Arc<NodeTls>,
+        topology: watch::Receiver<v1::Topology>,
+        disk: impl Fn(u64) -> Disk,
+    ) {
+        let peers = Peers { own, tls, topology };
+        let budget = async {
+            let mut statistics = Statistics::default();
+            let mut clock = RetentionClock::new(self.last_ms, Instant::now());
+            loop {
+                if let Ok(store) = self.store() {
+                    let wall_ms = UNIX_EPOCH
+                        .elapsed()
+                        .map_or(0, |time| time.as_millis() as u64);
+                    store.set_retention_time(clock.time_ms(wall_ms, Instant::now()));
+                }
+                let bytes = self
+                    .store()
+                    .map_or(0, |store| store.statistics().disk_bytes);
+                statistics = self.apply_budget(disk(bytes), statistics);
+                if self.is_on() && self.start.is_unsaved() {
+                    let history = self.clone();
+                    let _ = tokio::task::spawn_blocking(move || history.start.save()).await;
+                }
+                sleep(INTERVAL).await;
+            }
+        };
+        let backfill = async {
+            let mut backfill = Backfill::default();
+            loop {
+                sleep(INTERVAL).await;
+                backfill.run(&self, &peers).await;
+            }
+        };
+        let handover = async {
+            let mut handover = Handover::default();
+            loop {
+                sleep(INTERVAL).await;
+                handover.run(&self, &peers).await;
+            }
+        };
+        tokio::select! {
+            () = budget => {}
+            () = backfill => {}
+            () = handover => {}
+        }
+    }
+}
