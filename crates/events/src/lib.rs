@@ -12,9 +12,10 @@ mod report;
 mod schema;
 pub mod varint;
 
-pub use event::{Acceptance, Attempt, Detail, Event, EventId, Feedback, Gap, Kind, Reason};
+pub use event::{Acceptance, Attempt, Detail, Event, EventId, Feedback, Gap, Kind};
 pub use filter::{Filter, trim_angle_brackets};
 pub use ledger::Ledger;
+pub use mail::Reason;
 pub use redirect::note_redirect;
 pub use report::{
     Counter, Counts, Dimension, DomainPartition, LatencyHistogram, ReportQuery, Table,

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::event::{EventId, Kind, Reason};
+use crate::event::{EventId, Kind};
 
 impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -27,48 +27,7 @@ impl FromStr for EventId {
     }
 }
 
-macro_rules! names {
-    ($type:ident, $what:literal, $($variant:ident => $name:literal,)*) => {
-        impl $type {
-            /// Every value, in the order of their numbers.
-            pub const ALL: [Self; [$($name),*].len()] = [$(Self::$variant),*];
-
-            /// Returns the name used in JSON and on the command line.
-            pub fn as_str(self) -> &'static str {
-                match self {
-                    $(Self::$variant => $name,)*
-                }
-            }
-
-            /// The value with this number.
-            pub fn from_number(number: u32) -> Option<Self> {
-                Self::ALL.get(number.checked_sub(1)? as usize).copied()
-            }
-        }
-
-        impl fmt::Display for $type {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.pad(self.as_str())
-            }
-        }
-
-        /// Ignores case, hyphens and underscores.
-        impl FromStr for $type {
-            type Err = String;
-
-            fn from_str(text: &str) -> Result<Self, String> {
-                let found = Self::ALL.into_iter().find(|it| letters(it.as_str()) == letters(text));
-                found.ok_or_else(|| format!("{text:?} is not {}; use one of {}", $what, [$($name),*].join(", ")))
-            }
-        }
-    };
-}
-
-fn letters(name: &str) -> String {
-    name.trim().replace(['-', '_'], "").to_ascii_lowercase()
-}
-
-names! {
+mail::named_enum! {
     Kind, "a kind of event",
     Accepted => "accepted",
     Delivered => "delivered",
@@ -85,21 +44,10 @@ names! {
     Gap => "gap",
 }
 
-names! {
-    Reason, "a reason class",
-    UnknownRecipient => "unknown_recipient",
-    UnknownDomain => "unknown_domain",
-    Mailbox => "mailbox",
-    Content => "content",
-    Policy => "policy",
-    Reputation => "reputation",
-    Setup => "setup",
-    Connection => "connection",
-    Other => "other",
-}
-
 #[cfg(test)]
 mod tests {
+    use mail::Reason;
+
     use super::*;
 
     #[test]
@@ -114,7 +62,13 @@ mod tests {
             assert_eq!(reason.to_string().parse(), Ok(reason));
         }
         assert_eq!(Reason::from_number(0), None);
-        assert!("sent".parse::<Kind>().unwrap_err().contains("delivered"));
+        assert!(
+            "sent"
+                .parse::<Kind>()
+                .unwrap_err()
+                .to_string()
+                .contains("delivered")
+        );
     }
 
     #[test]

@@ -6,7 +6,8 @@ use std::fmt::Display;
 use jiff::Timestamp;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
-use crate::event::{Detail, Event, Reason};
+use crate::event::{Detail, Event};
+use mail::Reason;
 
 impl Serialize for Event {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

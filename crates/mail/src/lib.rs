@@ -6,6 +6,7 @@
 //!
 //! The main types are [`Envelope`] (sender and recipients) and [`Reply`] (an SMTP reply).
 
+pub use reason::Reason;
 pub use ulid::Ulid;
 
 mod address;
@@ -21,7 +22,9 @@ pub mod header;
 pub mod limits;
 mod mbox;
 pub mod mime;
+pub mod named;
 pub mod notify;
+mod reason;
 mod relay_mark;
 mod reply;
 mod shown;

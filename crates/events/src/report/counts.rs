@@ -1,6 +1,7 @@
 //! The counters of one report row. They are integers, so sums do not depend on order.
 
-use crate::event::{Detail, Event, Kind, Reason};
+use crate::event::{Detail, Event, Kind};
+use mail::Reason;
 
 // Counter numbers are part of the storage and wire formats. Those below `CORRECTED` equal the event
 // kinds' numbers.

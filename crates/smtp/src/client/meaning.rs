@@ -66,7 +66,7 @@ struct Rule {
     declared_only: bool,
     scope: FailureScope,
     /// The class for events, where `scope` and the status code do not decide it.
-    reason: Option<events::Reason>,
+    reason: Option<mail::Reason>,
     explanation: &'static str,
 }
 

@@ -57,7 +57,9 @@ pub fn event_sink(
         url: url.unwrap_or_default(),
         all_tenants: spec.all_tenants,
         kinds: check.each("spec.events", Kind::ALL.len(), &spec.events, |text| {
-            text.parse::<Kind>().map(|kind| kind as u32)
+            text.parse::<Kind>()
+                .map(|kind| kind as u32)
+                .map_err(|error| error.to_string())
         }),
         classes: check.each("spec.classes", CLASSES_MAX, &spec.classes, |text| {
             parse_label(text)

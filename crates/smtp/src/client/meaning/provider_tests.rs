@@ -1,6 +1,6 @@
 //! Replies of large receivers and of smart host providers.
 
-use events::Reason;
+use mail::Reason;
 
 use super::tests::reply;
 use super::*;

@@ -1,7 +1,7 @@
 //! Derives the reason class of a rejection from its matching rule, or else from its status code and
 //! text.
 
-use events::Reason;
+use mail::Reason;
 use mail::{EnhancedCode, Reply};
 
 use super::phrases::UNKNOWN_USER;

@@ -1,6 +1,6 @@
 //! The rules for classifying replies.
 
-use events::Reason;
+use mail::Reason;
 
 use super::phrases;
 use super::{CodePattern, FailureScope, ReplyText, Rule, StatusPattern};
