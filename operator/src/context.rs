@@ -11,11 +11,11 @@ use std::time::{Duration, SystemTime};
 use dns::AuthoritativeResolver;
 use kube::runtime::events::{Event, EventType, Recorder};
 use kube::{Client, Resource};
-use proto::Role;
-use proto::client::{ClientConfig, QueueClient};
-use proto::pki::{self, CertificateAndKey};
-use proto::tls::NodeTls;
 use resource::{AddressScope, address_scope};
+use rpc::Role;
+use rpc::client::{ClientConfig, QueueClient};
+use rpc::pki::{self, CertificateAndKey};
+use rpc::tls::NodeTls;
 use tokio::time::Instant;
 
 use crate::conditions::sanitize;

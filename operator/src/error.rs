@@ -12,7 +12,7 @@ pub enum Error {
     Api(#[from] kube::Error),
     /// A certificate could not be generated.
     #[error("{0}")]
-    Pki(#[from] proto::pki::PkiError),
+    Pki(#[from] rpc::pki::PkiError),
     /// The named CA Secret holds no valid CA.
     #[error(
         "the Secret {0} holds no CA: restore it from a backup, or delete it to get a new CA, which all nodes take up by themselves \

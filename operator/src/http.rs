@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 
 /// Binds `address` and serves in the background until the process exits.
 pub async fn serve(address: SocketAddr, metrics: PrometheusHandle) -> anyhow::Result<()> {
-    let listener = proto::listen::bind(address).and_then(TcpListener::from_std);
+    let listener = rpc::listen::bind(address).and_then(TcpListener::from_std);
     let listener = listener.with_context(|| {
         format!("cannot listen on {address} for health and metrics; give another --admin-listen")
     })?;

@@ -11,9 +11,9 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{Api, ObjectMeta, Patch, PatchParams, PostParams};
 use kube::{Client, Resource, ResourceExt};
-use proto::pki::CertificateAndKey;
-use proto::{Role, pki};
 use resource::{InternalTls, RelayCluster, Retention};
+use rpc::pki::CertificateAndKey;
+use rpc::{Role, pki};
 use serde_json::{Value, json};
 
 use crate::error::Error;

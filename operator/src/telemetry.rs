@@ -52,7 +52,7 @@ impl<'w> FormatFields<'w> for EscapedFields {
 pub fn start_metrics() -> anyhow::Result<PrometheusHandle> {
     let handle = PrometheusBuilder::new().install_recorder()?;
     crate::describe::describe_metrics();
-    proto::describe_metrics();
+    rpc::describe_metrics();
     metrics::gauge!("postroad_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     // Start at 0, or `increase()` would miss the first event of a series.
     for phase in crate::describe::KEY_PHASES.split('`').skip(1).step_by(2) {

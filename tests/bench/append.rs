@@ -14,8 +14,8 @@ use clap::Args;
 use harness::child;
 use harness::program::Cluster;
 use harness::queue;
-use proto::client::{AppendResult, ClientConfig, QueueClient};
-use proto::{NodeTls, Role};
+use rpc::client::{AppendResult, ClientConfig, QueueClient};
+use rpc::{NodeTls, Role};
 use serde_json::{Value, json};
 
 use crate::bare::{self, Load, Rate};

@@ -15,8 +15,8 @@ use bytes::Bytes;
 use clap::Args;
 use harness::process::{Cluster, Sink, Spec};
 use harness::queue;
-use proto::client::{AppendResult, QueueClient};
 use proto::v1::append_request::What;
+use rpc::client::{AppendResult, QueueClient};
 use serde_json::json;
 
 use crate::{KeepRunning, bare};

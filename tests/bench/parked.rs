@@ -12,7 +12,7 @@ use bytes::Bytes;
 use clap::Args;
 use harness::process::{Cluster, Sink, Spec};
 use harness::queue;
-use proto::client::{AppendResult, QueueClient};
+use rpc::client::{AppendResult, QueueClient};
 use serde_json::json;
 
 use crate::{KeepRunning, bare};

@@ -41,7 +41,7 @@ fn files() -> Vec<(String, String)> {
 }
 
 fn is_rust(name: &str) -> bool {
-    name.ends_with(".rs") && !name.starts_with("proto/src/gen/")
+    name.ends_with(".rs") && !name.contains("/src/gen/")
 }
 
 /// Returns each workspace package with its normal dependencies.

@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use proto::Role;
-use proto::pki::{self, CertificateAndKey, PkiError};
 use rcgen::{KeyPair, PublicKeyData};
+use rpc::Role;
+use rpc::pki::{self, CertificateAndKey, PkiError};
 
 /// The data of a Secret.
 pub type SecretData = BTreeMap<String, Vec<u8>>;
@@ -141,7 +141,7 @@ impl Ca {
 fn verify_can_sign(ca: &CertificateAndKey, now: SystemTime) -> Result<(), String> {
     let leaf = pki::make_leaf(ca, Role::Edge, "trial", now, TEST_LEAF_LIFETIME);
     let leaf = leaf.map_err(|_| "its certificate cannot be used for signing")?;
-    proto::tls::verify_leaf(&ca.certificate, &leaf.certificate, now)
+    rpc::tls::verify_leaf(&ca.certificate, &leaf.certificate, now)
 }
 
 /// Returns a PEM bundle's text up to the end of its first certificate.

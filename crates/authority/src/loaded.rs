@@ -11,7 +11,7 @@ use hyper::Request;
 use hyper::client::conn::http1;
 use hyper::header::HOST;
 use hyper_util::rt::TokioIo;
-use proto::pki::short_hash;
+use rpc::pki::short_hash;
 use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 

@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 
-use proto::pki::short_hash;
+use rpc::pki::short_hash;
 
 use crate::{
     Ca, CaState, CertFingerprint, Leaf, LoadedCerts, Node, NodeReport, Phase, Source, Step, decide,

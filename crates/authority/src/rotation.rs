@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use proto::pki::short_hash;
+use rpc::pki::short_hash;
 
 use crate::ca::Ca;
 use crate::loaded::{CertFingerprint, LoadedCerts};

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use proto::pki::{CertificateAndKey, PkiError};
 use rcgen::{
     CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_RSA_SHA256,
 };
+use rpc::pki::{CertificateAndKey, PkiError};
 
 /// Ten years, because clients that trust the certificate need a new copy whenever it changes.
 const VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);

@@ -1,7 +1,7 @@
 //! A relay's CAs and their rotation phase. They are stored in one Secret, so each step is a single
 //! write.
 
-use proto::pki::{CA_CERTIFICATE, CA_KEY, CertificateAndKey};
+use rpc::pki::{CA_CERTIFICATE, CA_KEY, CertificateAndKey};
 
 use crate::ca::{Ca, SecretData};
 

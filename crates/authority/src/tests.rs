@@ -4,10 +4,10 @@ use std::fs;
 use std::time::{Duration, SystemTime};
 
 use metrics_exporter_prometheus::PrometheusBuilder;
-use proto::pki::{self, CertificateAndKey};
-use proto::tls::verify_leaf;
-use proto::{NodeTls, Role};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use rpc::pki::{self, CertificateAndKey};
+use rpc::tls::verify_leaf;
+use rpc::{NodeTls, Role};
 
 use crate::*;
 

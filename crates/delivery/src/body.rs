@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use mail::BodyVerifier;
 use mail::mime::Rewriter;
-use proto::QueueClient;
+use rpc::QueueClient;
 
 use crate::attempt::DeliveryItem;
 use crate::clock::now;

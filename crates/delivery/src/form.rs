@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use mail::mime::{Analyzer, ContentScan, ConversionPlan, NextHopSupport};
-use proto::QueueClient;
+use rpc::QueueClient;
 use smtp::client::Transaction;
 
 use crate::attempt::DeliveryItem;

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use feedback::Disposition;
 use futures::FutureExt;
 use mail::Mailbox;
-use proto::{QueueClient, v1};
+use proto::v1;
 use resource::{Catalog, Target};
+use rpc::QueueClient;
 use suppression::Checker;
 
 use crate::attempt::DeliveryItem;

@@ -8,8 +8,9 @@ use std::time::Duration;
 use futures::StreamExt;
 use lease::ItemId;
 use lease::{Effect, Leases};
-use proto::client::LeaseStream;
-use proto::{QueueClient, TopologyView, v1};
+use proto::v1;
+use rpc::client::LeaseStream;
+use rpc::{QueueClient, TopologyView};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 

@@ -76,8 +76,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dns::Resolver;
-use proto::{QueueClient, v1};
+use proto::v1;
 use resource::Catalog;
+use rpc::QueueClient;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -150,7 +151,7 @@ pub async fn run(
         node: config.name.clone(),
         incarnation: bytes::Bytes::copy_from_slice(&incarnation()),
         boot_id: instance_id(&config.data_dir),
-        state_machine: proto::client::STATE_MACHINE,
+        state_machine: proto::version::STATE_MACHINE,
     };
     let mut leases = Leases::new(config.keepalive_interval, lease::LEASED_ITEMS_MAX);
     let (suspects, crashed_on) = suspects::Suspects::open(&config.data_dir, &hello.boot_id);

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex};
 
 use dns::Resolver;
-use proto::QueueClient;
+use rpc::QueueClient;
 use suppression::Checker;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use pacing::{Allocator, SHARE_LIFETIME};
-use proto::{QueueClient, v1};
+use proto::v1;
+use rpc::QueueClient;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 

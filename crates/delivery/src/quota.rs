@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lease::{Pause, PauseCause};
-use proto::QueueClient;
 use proto::v1::{ReserveRecipientsRequest, ReserveRecipientsResponse};
 use resource::SmartHost;
 use resource::document::sha256;
+use rpc::QueueClient;
 
 use crate::clock::now;
 use crate::mutex::lock;

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use feedback::{Disposition, Incoming, ReturnPaths};
 use mail::feedback::{is_feedback_address, return_path_field};
 use mail::{Mailbox, ReversePath};
-use proto::QueueClient;
 use resource::Catalog;
+use rpc::QueueClient;
 use tokio::sync::Semaphore;
 
 use crate::attempt::DeliveryItem;

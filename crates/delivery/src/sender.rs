@@ -1,6 +1,6 @@
 //! Determines an item's sending domain, for domains that have their own smart host.
 
-use proto::QueueClient;
+use rpc::QueueClient;
 
 use crate::attempt::DeliveryItem;
 use crate::dkim;

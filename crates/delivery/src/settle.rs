@@ -5,7 +5,8 @@ use std::sync::Arc;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use lease::ItemId;
-use proto::{QueueClient, SettleOutcome, v1};
+use proto::v1;
+use rpc::{QueueClient, SettleOutcome};
 use tokio::sync::mpsc;
 
 use crate::outcomes::Outcomes;

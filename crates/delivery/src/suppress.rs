@@ -3,8 +3,9 @@
 
 use std::collections::{HashMap, HashSet};
 
-use proto::{QueueClient, v1};
+use proto::v1;
 use resource::Catalog;
+use rpc::QueueClient;
 use suppression::{Cause, Checker, DAY_MS, Entry, Lookup, Status, Table};
 use suppression::{RULE_ACTOR, automatic_address, clean_text, normalize_tenant, rule_covers};
 

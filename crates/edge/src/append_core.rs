@@ -7,9 +7,9 @@
 use bytes::{Bytes, BytesMut};
 use mail::trace::Received;
 use mail::{Digest, Digester, Reply, Ulid};
-use proto::client::AppendResult;
 use proto::v1::append_request::What;
 use proto::v1::{AppendAbandon, AppendChunk, AppendMessage, HeadDigest, MessageFacts};
+use rpc::client::AppendResult;
 
 pub use crate::append_request::{RequiredExtensions, message};
 

@@ -45,7 +45,7 @@ pub(crate) async fn follow(
         }
         let warned = std::mem::take(&mut failed);
         for (address, implicit) in wanted {
-            match proto::listen::bind(address).and_then(TcpListener::from_std) {
+            match rpc::listen::bind(address).and_then(TcpListener::from_std) {
                 Ok(socket) => {
                     let listener = Listener::new(socket, implicit);
                     let accept = listen::accept(node.clone(), listener, sessions.clone());
@@ -77,7 +77,7 @@ fn wanted(node: &Node, fixed: &[SocketAddr]) -> BTreeSet<Port> {
         }
         let on_port = |at: &SocketAddr| SocketAddr::new(at.ip(), port);
         let addresses: Vec<_> = fixed.iter().map(on_port).collect();
-        all.extend(proto::listen::without_covered(&addresses).map(|at| (at, implicit)));
+        all.extend(rpc::listen::without_covered(&addresses).map(|at| (at, implicit)));
     }
     all
 }

@@ -4,7 +4,7 @@
 //! a majority of queue replicas has the message on disk, unless a milter discarded it.
 //! What it cannot know it does not say: an append whose outcome is
 //! unknown ends the connection without a reply. Deliberately absent: mail knowledge (that is `smtp` and `mail`) and
-//! retries by leader (that is `proto::client`).
+//! retries by leader (that is `rpc::client`).
 //!
 //! ```text
 //! listen.rs ── a permit ── session.rs ── session/decide.rs ── asks ──► the crate policy: who may what
@@ -12,7 +12,7 @@
 //!                             ├─ asks ──► call_forward.rs ──► the domain's own mail servers: who exists
 //!                             ├─ asks ──► session/checks.rs ──► block_lists.rs, the crate verify, milters.rs
 //!     └─ proxy.rs (pure), client.rs: whose address it is
-//!                             └─ content ──► inspect.rs ──► append.rs ──► proto::client ──► the shard's leader
+//!                             └─ content ──► inspect.rs ──► append.rs ──► rpc::client ──► the shard's leader
 //! ```
 //!
 //! The two types to know are [`Config`] and [`Edge`].
@@ -21,8 +21,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use proto::client::QueueClient;
 use resource::Catalog;
+use rpc::client::QueueClient;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -129,10 +129,10 @@ pub fn start(
         return Err(EdgeError::NoCertificate);
     }
     let mut listeners = Vec::new();
-    let plain = proto::listen::without_covered(&config.listen).map(|address| (address, false));
-    let secure = proto::listen::without_covered(&config.listen_tls).map(|address| (address, true));
+    let plain = rpc::listen::without_covered(&config.listen).map(|address| (address, false));
+    let secure = rpc::listen::without_covered(&config.listen_tls).map(|address| (address, true));
     for (address, implicit) in plain.chain(secure) {
-        let listener = proto::listen::bind(address)
+        let listener = rpc::listen::bind(address)
             .and_then(tokio::net::TcpListener::from_std)
             .map_err(|source| EdgeError::Listen { address, source })?;
         listeners.push((listener, implicit));

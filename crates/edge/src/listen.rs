@@ -74,7 +74,7 @@ fn admit_connection(
     listener: &Listener,
     sessions: &TaskTracker,
 ) {
-    let client = proto::listen::canonical(client);
+    let client = rpc::listen::canonical(client);
     let settings = node.settings();
     let origin = match node.proxies().contains(client.ip()) {
         true => Origin::Proxy,

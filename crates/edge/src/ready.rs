@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use proto::client::TopologyView;
+use rpc::client::TopologyView;
 use tokio::sync::watch;
 
 use crate::node::Node;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use events::{Filter, Kind};
 use mail::Mailbox;
 use mail::feedback::token;
-use proto::QueueClient;
-use proto::client::{CallError, HISTORY_EVENTS_MAX};
 use resource::{Catalog, RecipientDisposition};
+use rpc::QueueClient;
+use rpc::client::{CallError, HISTORY_EVENTS_MAX};
 
 use crate::address::{Key, ReturnPathPayload, VALID_MS};
 use crate::original::{KINDS, OriginalItem};

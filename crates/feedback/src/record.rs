@@ -8,9 +8,10 @@
 use bytes::Bytes;
 use events::{Event, EventId};
 use mail::Digest;
-use proto::client::{CallError, WriteOutcome};
-use proto::{QueueClient, v1};
+use proto::v1;
 use resource::SuppressionSettings;
+use rpc::QueueClient;
+use rpc::client::{CallError, WriteOutcome};
 
 use crate::address::{DAY_MS, VALID_MS};
 

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use mail::feedback::is_feedback_address;
 use mail::{Mailbox, Ulid};
-use proto::client::CallError;
-use proto::{QueueClient, v1};
+use proto::v1;
 use resource::Catalog;
+use rpc::QueueClient;
+use rpc::client::CallError;
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::address::{DAY_MS, Key, VALID_MS};

@@ -8,9 +8,9 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
-use proto::client::{Gateway, describe_status};
-use proto::identity::TENANT_HEADER;
-use proto::tls::MESSAGE_BYTES_MAX;
+use rpc::client::{Gateway, describe_status};
+use rpc::identity::TENANT_HEADER;
+use rpc::tls::MESSAGE_BYTES_MAX;
 use tonic::body::Body;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -159,7 +159,7 @@ impl Call {
         let mut grpc =
             tonic::client::Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
         let ready = grpc.ready().await;
-        ready.map_err(|error| Status::unavailable(proto::format_error_chain(&error)))?;
+        ready.map_err(|error| Status::unavailable(rpc::format_error_chain(&error)))?;
         let answer = grpc.server_streaming(Request::new(request), self.path.clone(), RawCodec);
         Ok(answer.await.map_err(with_cause)?.into_inner())
     }

@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn every_row_names_a_method_that_exists() {
-        let generated = include_str!("../../../proto/src/gen/postroad.v1.rs");
+        let generated = include_str!("../../rpc/src/gen/postroad.v1.rs");
         for (name, ..) in METHODS {
             assert!(
                 generated.contains(&format!("\"{PACKAGE}{name}\"")),

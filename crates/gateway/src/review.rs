@@ -7,7 +7,7 @@ use k8s_openapi::api::authorization::v1::{
 };
 use kube::Client;
 use kube::api::{Api, PostParams};
-use proto::client::Gateway;
+use rpc::client::Gateway;
 use tonic::Status;
 
 use crate::access::{Relay, Reviewer, User, Verb};

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
-use proto::client::Gateway;
-use proto::tls::{Connector, endpoint};
-use proto::{NodeTls, Role, pki};
+use rpc::client::Gateway;
+use rpc::tls::{Connector, endpoint};
+use rpc::{NodeTls, Role, pki};
 use tempfile::TempDir;
 use tonic::Status;
 use tonic::transport::Channel;

@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use proto::client::state_machine;
 use proto::v1;
+use proto::version::state_machine;
 use queue::control::group_of;
 use queue::control::log_group;
 use queue::control::place::PlacementMap;

@@ -68,7 +68,7 @@ impl Streams {
             incarnation: hello.incarnation.as_ref().try_into().unwrap_or_default(),
             boot_id: hello.boot_id.as_str().into(),
             credit_items: 0,
-            supported_version: proto::client::state_machine(hello.state_machine),
+            supported_version: proto::version::state_machine(hello.state_machine),
             credit_bytes: 0,
             classes: Vec::new(),
             sessions: BTreeMap::new(),

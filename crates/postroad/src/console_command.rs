@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use proto::QueueClient;
+use rpc::QueueClient;
 use tokio::net::TcpListener;
 use web::{Guard, Login, Site};
 

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use proto::QueueClient;
-use proto::client::{ConfigStream, ConfigUpdate};
 use proto::v1::RejectedDocument;
 use resource::document::is_queue_internal;
 use resource::{Catalog, DocumentKey, Documents};
+use rpc::QueueClient;
+use rpc::client::{ConfigStream, ConfigUpdate};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -65,7 +65,7 @@ pub async fn follow(
     pool: Option<&Path>,
     queue: &QueueClient,
     seal: Option<PathBuf>,
-    role: proto::Role,
+    role: rpc::Role,
     stop: &CancellationToken,
 ) -> Result<ConfigReceivers, Failure> {
     let Some(dir) = files else {
@@ -85,20 +85,20 @@ pub async fn follow_files(
     dir: &Path,
     files: Files,
     queue: &QueueClient,
-    role: proto::Role,
+    role: rpc::Role,
     stop: &CancellationToken,
 ) -> ConfigReceivers {
     let report = report_files(files.clone(), queue.clone(), role);
     tokio::spawn(stop.clone().run_until_cancelled_owned(report));
     // `postroad account` waits for the edge nodes, where applications log in.
-    if role == proto::Role::Edge {
+    if role == rpc::Role::Edge {
         let server = socket::Server::bind(files.clone()).await;
         tokio::spawn(stop.clone().run_until_cancelled_owned(server.run()));
     }
     let (declared, credentials) = (files.declared, files.credentials);
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.into());
     let keys = match role {
-        proto::Role::Delivery => {
+        rpc::Role::Delivery => {
             delivery::watch_keys(dir.join(SECRETS), declared.clone(), stop.clone()).await
         }
         _ => watch::channel(Arc::default()).1,
@@ -122,13 +122,13 @@ pub fn follow_queue(
     queue: &QueueClient,
     pool: Option<Files>,
     seal: Option<PathBuf>,
-    role: proto::Role,
+    role: rpc::Role,
     stop: &CancellationToken,
 ) -> ConfigReceivers {
     let (catalog_tx, declared) = watch::channel(None);
     let (keys_tx, keys) = watch::channel(Arc::default());
     let (credentials_tx, credentials) = watch::channel(Arc::default());
-    let opens = role == proto::Role::Delivery;
+    let opens = role == rpc::Role::Delivery;
     let follower = ConfigWatcher {
         queue: queue.clone(),
         stream: queue.config().watch(),
@@ -153,7 +153,7 @@ pub fn follow_queue(
 struct ConfigWatcher {
     queue: QueueClient,
     stream: ConfigStream,
-    role: proto::Role,
+    role: rpc::Role,
     received: ReceivedConfig,
     pool: Option<Files>,
     keys: Option<SealedDkimKeys>,

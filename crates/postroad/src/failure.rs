@@ -3,7 +3,7 @@
 use std::fmt;
 use std::process::ExitCode;
 
-use proto::CallError;
+use rpc::CallError;
 
 use crate::exit_code;
 

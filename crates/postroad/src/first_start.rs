@@ -357,7 +357,7 @@ mod tests {
         let second = open(dir.path(), None).unwrap();
         assert_eq!(second.installation, first);
         assert_eq!(read(dir.path()).unwrap().as_ref(), Some(&first));
-        let identity = proto::NodeTls::load(&second.pki_dir("queue-2"))
+        let identity = rpc::NodeTls::load(&second.pki_dir("queue-2"))
             .unwrap()
             .identity();
         assert_eq!(identity.cluster, first.cluster_id);

@@ -46,7 +46,7 @@ pub async fn serve(
             "cannot listen on {address} for health and metrics: {error}; give another --admin-listen, or off"
         ))
     };
-    let listener = proto::listen::bind(address).map_err(cannot)?;
+    let listener = rpc::listen::bind(address).map_err(cannot)?;
     let listener = TcpListener::from_std(listener).map_err(cannot)?;
     let bound = listener.local_addr().map_err(cannot)?;
     let app = Router::new()

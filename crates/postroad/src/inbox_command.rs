@@ -38,7 +38,7 @@ pub async fn run(settings: settings::Inbox) -> Result<(), Failure> {
 }
 
 fn bind(address: SocketAddr, flag: &str) -> Result<(TcpListener, SocketAddr), Failure> {
-    let listener = proto::listen::bind(address).and_then(TcpListener::from_std);
+    let listener = rpc::listen::bind(address).and_then(TcpListener::from_std);
     let bound = listener.and_then(|listener| listener.local_addr().map(|at| (listener, at)));
     bound.map_err(|error| {
         Failure::Failed(format!(

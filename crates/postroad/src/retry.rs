@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use mail::AddressDetail;
-use proto::QueueClient;
-use proto::client::ClientConfig;
 use queue::retry::Policy;
 use queue_node::{HistorySettings, ReportSettings};
 use resource::{Catalog, DsnSenderDomains, ProcessName};
+use rpc::QueueClient;
+use rpc::client::ClientConfig;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -96,7 +96,7 @@ impl QueueConfigSource {
                 let declared = files.declared.clone();
                 tokio::spawn(stop.run_until_cancelled_owned(async move {
                     if ready.wait_for(|ready| *ready).await.is_ok() {
-                        report_files(files, QueueClient::new(config), proto::Role::Queue).await;
+                        report_files(files, QueueClient::new(config), rpc::Role::Queue).await;
                     }
                 }));
                 declared
@@ -106,7 +106,7 @@ impl QueueConfigSource {
                     return;
                 }
                 let queue = QueueClient::new(config);
-                follow_queue(&queue, None, None, proto::Role::Queue, &stop).declared
+                follow_queue(&queue, None, None, rpc::Role::Queue, &stop).declared
             }
         };
         loop {

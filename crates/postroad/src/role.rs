@@ -5,9 +5,9 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use proto::client::ClientConfig;
-use proto::{NodeTls, QueueClient};
 use resource::{ProcessName, parse_hostname};
+use rpc::client::ClientConfig;
+use rpc::{NodeTls, QueueClient};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -112,7 +112,7 @@ fn client(node: &ClientNode, tls: Arc<NodeTls>, name: &str) -> Result<QueueClien
 }
 
 /// Loads a certificate, checks that it is for `role`, and starts watching its files.
-pub fn certificate(dir: &Path, role: proto::Role) -> Result<Arc<NodeTls>, Failure> {
+pub fn certificate(dir: &Path, role: rpc::Role) -> Result<Arc<NodeTls>, Failure> {
     let tls = NodeTls::load(dir).map_err(Failure::failed)?;
     let found = tls.identity();
     if found.role != role {

@@ -136,12 +136,12 @@ pub fn start_metrics(counters: &[&[Metric]]) -> Result<PrometheusHandle, Failure
         .and_then(|builder| builder.install_recorder())
         .map_err(|error| Failure::Failed(format!("cannot start the metrics: {error}")))?;
     crate::describe::describe_metrics();
-    proto::describe_metrics();
+    rpc::describe_metrics();
     edge::describe_metrics();
     queue_node::describe_metrics();
     delivery::describe_metrics();
     webhook::describe_metrics();
-    start_at_zero(proto::COUNTERS);
+    start_at_zero(rpc::COUNTERS);
     counters.iter().copied().for_each(start_at_zero);
     metrics::gauge!("postroad_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     Ok(handle)

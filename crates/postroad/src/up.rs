@@ -6,9 +6,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use proto::client::{ClientConfig, LocalNodes};
-use proto::{NodeTls, QueueClient};
 use resource::AuthUse;
+use rpc::client::{ClientConfig, LocalNodes};
+use rpc::{NodeTls, QueueClient};
 use tokio_util::sync::CancellationToken;
 
 use crate::admin::init::from_settings::Generated;
@@ -70,7 +70,7 @@ pub async fn run(mut settings: settings::Up) -> Result<(), Failure> {
         delivery: |_| {},
     };
     let relay = start(&settings, open, overrides).await?;
-    let connect = || client(&relay.opened, proto::Role::Admin, &relay.local);
+    let connect = || client(&relay.opened, rpc::Role::Admin, &relay.local);
     let (files, resolver) = (settings.files.clone(), relay.resolver.clone());
     let console = console_command::start_for_up(&settings.web, connect, files, resolver).await?;
     let announce = || {
@@ -134,13 +134,13 @@ pub async fn start(
     config.tls_ca = settings.resolver.tls_ca.clone();
     role::set_client_addresses(&settings.clients, &mut config);
     config.log_addresses = settings.logs.log_addresses;
-    let queue = client(&opened, proto::Role::Edge, &local)?;
+    let queue = client(&opened, rpc::Role::Edge, &local)?;
     let at_edge = match &files {
         Some((dir, files)) => {
-            let role = proto::Role::Edge;
+            let role = rpc::Role::Edge;
             declared::follow_files(dir, files.clone(), &queue, role, &stop_watching).await
         }
-        None => declared::follow_queue(&queue, None, None, proto::Role::Edge, &stop_watching),
+        None => declared::follow_queue(&queue, None, None, rpc::Role::Edge, &stop_watching),
     };
     let resolver = match overrides.resolver {
         Some(resolver) => resolver,
@@ -163,8 +163,8 @@ pub async fn start(
     config.federated_token_file = settings.resolver.federated_token_file.clone();
     config.ipv4_only = settings.resolver.ipv4_only;
     (overrides.delivery)(&mut config);
-    let queue = client(&opened, proto::Role::Delivery, &local)?;
-    let (seal, role) = (Some(opened.seal_dir()), proto::Role::Delivery);
+    let queue = client(&opened, rpc::Role::Delivery, &local)?;
+    let (seal, role) = (Some(opened.seal_dir()), rpc::Role::Delivery);
     let followed = match &files {
         Some((dir, files)) => {
             declared::follow_files(dir, files.clone(), &queue, role, &stop_watching).await
@@ -225,7 +225,7 @@ fn load_tls(opened: &DataDir, name: &str) -> Result<Arc<NodeTls>, Failure> {
 /// Creates a client for the in-process queue, using the certificate of `role`.
 pub fn client(
     opened: &DataDir,
-    role: proto::Role,
+    role: rpc::Role,
     local: &LocalNodes,
 ) -> Result<QueueClient, Failure> {
     let config = ClientConfig {

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::NodeTls;
+use rpc::NodeTls;
 use tokio::sync::watch;
 
 use leader::ReportSettings;
@@ -71,7 +71,7 @@ pub struct Config {
     /// Address advertised to clients.
     pub advertise_client: String,
     /// Registry through which in-process clients reach the node while it is running.
-    pub local: proto::client::LocalNodes,
+    pub local: rpc::client::LocalNodes,
     /// Peer addresses of the initial nodes. Must be the same on each of them.
     pub initial_cluster: BTreeMap<u64, String>,
     /// How to start if the data directory is empty.

@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
-use proto::{Role, v1};
+use proto::v1;
 use queue::config::{Audience, Change, Configuration, Cursor};
+use rpc::Role;
 use tokio::sync::watch;
 
 use replica::wire::config::{audience_to_wire, document_to_wire};

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::history_service::History;
-use proto::v1::admin_server::AdminServer;
-use proto::v1::config_server::ConfigServer;
-use proto::v1::pacing_server::PacingServer;
-use proto::v1::peer_server::PeerServer;
-use proto::v1::queue_server::QueueServer;
-use proto::v1::records_server::RecordsServer;
+use rpc::grpc::admin_server::AdminServer;
+use rpc::grpc::config_server::ConfigServer;
+use rpc::grpc::pacing_server::PacingServer;
+use rpc::grpc::peer_server::PeerServer;
+use rpc::grpc::queue_server::QueueServer;
+use rpc::grpc::records_server::RecordsServer;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -31,11 +31,11 @@ pub(super) fn serve_peers(
 ) -> Result<Server, Error> {
     let listener = listen(config.listen_peer, "replicas")?;
     let service = PeerServer::new(peers)
-        .max_decoding_message_size(proto::tls::MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(proto::tls::MESSAGE_BYTES_MAX);
-    let mut server = proto::tls::server().http2_keepalive_interval(Some(PEER_PING_INTERVAL));
+        .max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
+    let mut server = rpc::tls::server().http2_keepalive_interval(Some(PEER_PING_INTERVAL));
     let server = server.add_service(service);
-    let incoming = proto::incoming(listener, config.tls.clone()).with_shutdown(cut);
+    let incoming = rpc::incoming(listener, config.tls.clone()).with_shutdown(cut);
     Ok(tokio::spawn(async move {
         if let Err(error) = server
             .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
@@ -56,17 +56,17 @@ pub(super) fn serve_clients(
 ) -> Result<Server, Error> {
     let listener = listen(config.listen_client, "clients")?;
     let queue = QueueServer::new(services.clone())
-        .max_decoding_message_size(proto::tls::MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(proto::tls::MESSAGE_BYTES_MAX);
+        .max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
     let records = RecordsServer::new(services.clone());
     let admin = AdminServer::new(services.clone());
-    let pacing = PacingServer::new(services.clone())
-        .max_decoding_message_size(proto::tls::MESSAGE_BYTES_MAX);
+    let pacing =
+        PacingServer::new(services.clone()).max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
     let declared = ConfigServer::new(services);
-    let server = proto::tls::server().add_service(queue).add_service(admin);
+    let server = rpc::tls::server().add_service(queue).add_service(admin);
     let server = server.add_service(declared).add_service(records);
     let server = server.add_service(history.service()).add_service(pacing);
-    let incoming = proto::incoming(listener, config.tls.clone()).with_shutdown(cut);
+    let incoming = rpc::incoming(listener, config.tls.clone()).with_shutdown(cut);
     Ok(tokio::spawn(async move {
         if let Err(error) = server
             .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
@@ -78,7 +78,7 @@ pub(super) fn serve_clients(
 }
 
 fn listen(address: std::net::SocketAddr, purpose: &'static str) -> Result<TcpListener, Error> {
-    proto::listen::bind(address)
+    rpc::listen::bind(address)
         .and_then(TcpListener::from_std)
         .map_err(|source| Error::Listen {
             address,

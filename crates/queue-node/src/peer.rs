@@ -9,13 +9,14 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use proto::outage::Outage;
-use proto::v1::peer_client::PeerClient;
-use proto::{NodeTls, v1};
+use proto::v1;
 use queue::control::node_of;
 use raft::eraftpb::Message;
 use replica::node::is_bulk;
 use replica::wire::raft::{to_wire, wire_size};
+use rpc::NodeTls;
+use rpc::grpc::peer_client::PeerClient;
+use rpc::outage::Outage;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -172,10 +173,10 @@ pub struct Route {
 impl Route {
     /// A new connection.
     pub async fn connect(&self) -> Result<tonic::transport::Channel, String> {
-        let connector = proto::tls::Connector::to_node(self.tls.clone(), &self.to.to_string());
-        let endpoint = proto::tls::endpoint(&self.address)?;
+        let connector = rpc::tls::Connector::to_node(self.tls.clone(), &self.to.to_string());
+        let endpoint = rpc::tls::endpoint(&self.address)?;
         let connecting = endpoint.connect_with_connector(connector).await;
-        connecting.map_err(|e| proto::format_error_chain(&e))
+        connecting.map_err(|e| rpc::format_error_chain(&e))
     }
 
     async fn run(
@@ -213,7 +214,7 @@ impl Route {
     ) -> Result<(), String> {
         let channel = self.connect().await?;
         let mut client =
-            PeerClient::new(channel).max_decoding_message_size(proto::tls::MESSAGE_BYTES_MAX);
+            PeerClient::new(channel).max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
         let (frames, outgoing) = mpsc::channel(FRAMES_AHEAD);
         let call = client
             .exchange(ReceiverStream::new(outgoing))

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use proto::client::{KeyWatch, RECORDS_SINCE, RecordsClient};
-use proto::{CallError, QueueClient};
+use rpc::client::{KeyWatch, RECORDS_SINCE, RecordsClient};
+use rpc::{CallError, QueueClient};
 
 use crate::entry::{Entry, PREFIX, domain_pattern, key, normalize_address};
 use crate::mirror::{Mirror, Presence};

@@ -6,9 +6,10 @@ use bytes::Bytes;
 use events::Event;
 use futures::future::try_join_all;
 use prost::Message;
-use proto::client::{RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RecordsClient, WriteOutcome};
-use proto::{CallError, QueueClient, v1};
+use proto::v1;
 use resource::SuppressionSettings;
+use rpc::client::{RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RecordsClient, WriteOutcome};
+use rpc::{CallError, QueueClient};
 
 use crate::entry::{Entry, PREFIX, domain_pattern, key};
 use crate::rule::{self, Decision, FirstRejection, REJECTION_TTL_MS};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use events::{Event, EventId, Filter};
-use proto::CallError;
+use rpc::CallError;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;

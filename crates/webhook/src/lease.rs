@@ -6,8 +6,10 @@
 
 use std::time::Duration;
 
-use proto::client::{RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_BYTES_MAX, WriteOutcome};
-use proto::{CallError, v1};
+use proto::v1;
+use proto::{limits::RECORD_KEY_MAX, limits::RECORD_VALUE_MAX};
+use rpc::CallError;
+use rpc::client::{RECORD_WRITE_BYTES_MAX, WriteOutcome};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use delivery::http::Proxies;
 use dns::Resolver;
-use proto::{CallError, QueueClient};
 use resource::Catalog;
+use rpc::{CallError, QueueClient};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};

@@ -4,7 +4,8 @@
 use bytes::Bytes;
 use events::{Event, EventId};
 use prost::Message;
-use proto::{CallError, QueueClient, v1};
+use proto::v1;
+use rpc::{CallError, QueueClient};
 
 /// The key of the [`Owner`].
 pub const OWNER_KEY: &str = "sink-owner/";

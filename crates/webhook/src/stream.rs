@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use events::{Detail, Event, EventId, Filter};
 use prost::Message;
-use proto::client::RECORD_VALUE_MAX;
-use proto::{CallError, v1};
+use proto::limits::RECORD_VALUE_MAX;
+use proto::v1;
+use rpc::CallError;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;

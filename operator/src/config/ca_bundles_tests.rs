@@ -17,7 +17,7 @@ use crate::config::logins::tests::context;
 /// none.
 fn api_server() -> Client {
     let (now, life) = (std::time::SystemTime::now(), crate::pki::days(1));
-    let pem = proto::pki::make_ca("test", now, life)
+    let pem = rpc::pki::make_ca("test", now, life)
         .expect("a CA")
         .certificate;
     let give = move |Path((namespace, name)): Path<(String, String)>| async move {

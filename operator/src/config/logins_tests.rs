@@ -80,7 +80,7 @@ fn a_secret_that_fits_no_document_or_status_is_refused() {
     assert!(account(&name).unwrap_err().contains("more than 254"));
 
     let (now, life) = (std::time::SystemTime::now(), crate::pki::days(1));
-    let pair = proto::pki::make_ca("test", now, life).unwrap();
+    let pair = rpc::pki::make_ca("test", now, life).unwrap();
     let chain = |length: usize| {
         let chain = pair.certificate.repeat(length);
         let (certificate, key) = (CertificateBody::CERTIFICATE, CertificateBody::KEY);

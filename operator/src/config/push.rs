@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use proto::client::{ConfigView, OutdatedNode, PutChange, PutError, QueueClient};
 use proto::v1::{ConfigAudience, ConfigDocument, ConfigNode, PutConfigOutcome};
 use resource::{Audience, Document, DocumentKind, Requirement};
+use rpc::client::{ConfigView, OutdatedNode, PutChange, PutError, QueueClient};
 use tokio::time::Instant;
 
 use super::quota::OverQuota;
@@ -190,7 +190,7 @@ pub async fn push(
     over_quota: &OverQuota,
 ) -> Result<PushOutcome, Error> {
     let client = queue.config();
-    let call = |error: proto::client::CallError| Error::Queue(error.to_string());
+    let call = |error: rpc::client::CallError| Error::Queue(error.to_string());
     let mut view = client.writers_and_nodes().await.map_err(call)?;
     // Reload the state if another operator has written or the queue was replaced.
     let known = known.filter(|known| known.revision == view.writer_revision(WRITER));
@@ -361,7 +361,7 @@ mod tests {
             ("edge", 1, 1),
             ("delivery", 1, 1),
             ("queue", 1, 1),
-            ("delivery", proto::client::FEATURE_LEVEL, 4),
+            ("delivery", rpc::client::FEATURE_LEVEL, 4),
         ] {
             let node = ConfigNode {
                 role: role.into(),

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use jiff::Timestamp;
-use proto::client::{QueueClient, RemovedDomain};
 use resource::{
     Document, DocumentKey, DocumentKind, RETIREMENT_GRACE_MS, RetiredDomain, domain_of_key, retire,
 };
+use rpc::client::{QueueClient, RemovedDomain};
 use tokio::time::{Instant, timeout};
 
 use super::compile::is_reservation;

@@ -6,12 +6,12 @@ use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use kube::api::{Api, ListParams};
-use proto::client::ConfigView;
 use resource::seal::SEALING_KEY_BYTES;
 use resource::{
     Audience, DeliveryPool, DkimKey, Document, EdgePool, RelayCluster, RelayDomain, Requirement,
     SubmissionAccount,
 };
+use rpc::client::ConfigView;
 
 use super::POLL_INTERVALS;
 use super::ca_bundles::{self, CaBundles};

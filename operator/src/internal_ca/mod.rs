@@ -120,7 +120,7 @@ pub async fn reconcile(
 fn trust_domain(stored: Option<&Secret>, namespace: &str, cluster: &str) -> String {
     stored
         .and_then(|secret| pki::state_of(secret).ok())
-        .and_then(|state| proto::pki::cluster_of(&state.signer.certificate).ok())
+        .and_then(|state| rpc::pki::cluster_of(&state.signer.certificate).ok())
         .unwrap_or_else(|| names::trust_domain(namespace, cluster))
 }
 
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn the_next_ca_has_the_trust_domain_of_the_stored_one() {
-        let ca = proto::pki::make_ca("relay.old", SystemTime::now(), pki::days(30)).unwrap();
+        let ca = rpc::pki::make_ca("relay.old", SystemTime::now(), pki::days(30)).unwrap();
         let encode = |text: &str| keys::base64::encode(text.as_bytes());
         let data = json!({"ca.crt": encode(&ca.certificate), "ca.key": encode(&ca.key)});
         let stored: Secret = serde_json::from_value(json!({"data": data})).unwrap();

@@ -2,9 +2,9 @@
 //! refusals by the API server.
 
 use kube::api::{Api, ListParams};
-use proto::Role;
-use proto::pki::CertificateAndKey;
 use resource::{RelayCluster, RelayClusterSpec};
+use rpc::Role;
+use rpc::pki::CertificateAndKey;
 use serde_json::{Value, json};
 
 use crate::context::Context;

@@ -7,11 +7,11 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
 use kube::api::{Api, DeleteParams, Patch, PatchParams, PostParams, Preconditions};
-use proto::Role;
-use proto::client::{AdminClient, CallError};
-use proto::pki::CertificateAndKey;
 use proto::v1::AddNodeRequest;
 use resource::Retention;
+use rpc::Role;
+use rpc::client::{AdminClient, CallError};
+use rpc::pki::CertificateAndKey;
 use serde_json::json;
 
 use super::build::{self, PoolInputs};

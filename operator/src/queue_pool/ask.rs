@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use proto::client::AdminClient;
 use proto::v1::{MemberNode, MembersResponse, NodeStatus};
+use rpc::client::AdminClient;
 
 /// Timeout for queue requests. It is short because the next reconcile follows soon.
 const TIMEOUT: Duration = Duration::from_secs(4);

@@ -7,8 +7,8 @@ use std::ops::ControlFlow;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use proto::client::{AdminClient, CallError};
 use proto::v1::{AdminAction, ItemFilter, ItemRef, ItemSummary};
+use rpc::client::{AdminClient, CallError};
 
 /// Interval between scans of the queue.
 const SCAN_INTERVAL: Duration = Duration::from_secs(300);

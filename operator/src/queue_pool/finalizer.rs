@@ -16,8 +16,8 @@ use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
 use kube::api::{Api, ListParams, Patch, PatchParams};
-use proto::client::{AdminClient, Summary};
 use resource::{QueuePool, Retention};
+use rpc::client::{AdminClient, Summary};
 use serde_json::json;
 
 use super::ended::has_ended;

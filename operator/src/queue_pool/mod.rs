@@ -23,9 +23,9 @@ use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::api::{Api, ListParams};
 use kube::runtime::controller::Action;
-use proto::client::AdminClient;
-use proto::pki::CertificateAndKey;
 use resource::{Condition, QueuePool, RelayCluster};
+use rpc::client::AdminClient;
+use rpc::pki::CertificateAndKey;
 
 use crate::conditions::Reason;
 use crate::context::Context;

@@ -10,8 +10,8 @@ use events::{Acceptance, Attempt, Detail, Event, EventId, Kind};
 use futures::future::try_join_all;
 use harness::queue::{message, wall_ms};
 use mail::Ulid;
-use proto::client::{AppendResult, QueueClient};
 use proto::v1::{self, append_request::What};
+use rpc::client::{AppendResult, QueueClient};
 
 use super::{Options, SHARDS, TIMEOUT};
 use crate::KeepRunning;

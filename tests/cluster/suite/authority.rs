@@ -46,7 +46,7 @@ fn the_ca_is_rotated_twice_under_load_without_a_failed_append_or_a_dropped_sessi
                 rotation.join().expect("the thread does not panic")
             })?;
             for bundle in mounted(&relay, &uids, "ca.crt")? {
-                let verdict = proto::tls::verify_leaf(&bundle, &leaf, SystemTime::now());
+                let verdict = rpc::tls::verify_leaf(&bundle, &leaf, SystemTime::now());
                 ensure!(verdict.is_err(), "a pod still trusts the previous CA");
             }
             let answer = held.command(command)?;
@@ -209,7 +209,7 @@ fn all_trust_each_other(relay: &Relay<'_>, uids: &str) -> Result<()> {
     ensure!(!leaves.is_empty(), "no pod was found");
     for bundle in mounted(relay, uids, "ca.crt")? {
         for leaf in &leaves {
-            let verdict = proto::tls::verify_leaf(&bundle, leaf, SystemTime::now());
+            let verdict = rpc::tls::verify_leaf(&bundle, leaf, SystemTime::now());
             ensure!(
                 verdict.is_ok(),
                 "one pod does not trust another: {verdict:?}"
@@ -236,7 +236,7 @@ fn deleted_ca_is_replaced_on_every_node_under_load() {
         })?;
         let pem = "go-template={{index .data \"ca.crt\" | base64decode}}";
         let pem = relay.kubectl(&["get", "secret", "postroad-ca", "-o", pem])?;
-        let ends = proto::pki::not_after(pem.as_bytes()).context("no certificate")?;
+        let ends = rpc::pki::not_after(pem.as_bytes()).context("no certificate")?;
         for pool in ["edgepool", "deliverypool", "queuepool"] {
             for pod in relay.pods(pool)? {
                 relay.until(&format!("{pod} trusts the new CA"), STARTUP_TIMEOUT, || {

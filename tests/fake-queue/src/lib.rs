@@ -9,8 +9,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::Stream;
-use proto::v1::queue_server::{Queue, QueueServer};
-use proto::v1::records_server::RecordsServer;
 use proto::v1::{
     AppendAnswer, AppendAnswers, AppendFrame, AppendOutcome, FetchRequest, FetchResponse,
     GetRecordsRequest, GetRecordsResponse, GroupLeader, LeaseEvents, LeaseFrame, NodeAddress,
@@ -18,7 +16,9 @@ use proto::v1::{
     SettleRequest, Topology, WatchTopologyRequest, WriteRecordsRequest, WriteRecordsResponse,
     append_request,
 };
-use proto::{NodeTls, Permission, incoming, require, tls};
+use rpc::grpc::queue_server::{Queue, QueueServer};
+use rpc::grpc::records_server::RecordsServer;
+use rpc::{NodeTls, Permission, incoming, require, tls};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use futures::{StreamExt, stream};
-use proto::v1::records_server::Records;
 use proto::v1::{
     GetRecordsRequest, GetRecordsResponse, ListRecordsRequest, ListRecordsResponse,
     WatchRecordsRequest, WatchRecordsResponse, WriteRecordsRequest, WriteRecordsResponse,
 };
-use proto::{Permission, require};
+use rpc::grpc::records_server::Records;
+use rpc::{Permission, require};
 use tonic::{Request, Response, Status};
 
 use crate::{ResponseStream, Script};

@@ -81,17 +81,37 @@ fn wire_types(root: &Path) -> Result<Vec<GeneratedFile>> {
         .compile_fds(descriptors)
         .context("generate Rust")?;
 
-    let mut files = Vec::new();
-    for entry in fs::read_dir(out.path())? {
-        let entry = entry?;
-        let text = fs::read_to_string(entry.path())?;
-        files.push(GeneratedFile {
-            path: Path::new("proto/src/gen").join(entry.file_name()),
-            text,
-        });
+    let code = fs::read_to_string(out.path().join("postroad.v1.rs"))?;
+    let (messages, services) = split_services(&code);
+    Ok(vec![
+        Generated {
+            path: "proto/src/gen/postroad.v1.rs".into(),
+            text: messages,
+        },
+        Generated {
+            path: "crates/rpc/src/gen/postroad.v1.rs".into(),
+            text: services,
+        },
+    ])
+}
+
+/// Splits generated code into the messages and tonic's client and server modules, so that the
+/// crate `proto` builds without tonic. Both parts keep the first line, which marks them as generated.
+fn split_services(code: &str) -> (String, String) {
+    let mut lines = code.split_inclusive('\n');
+    let mut messages = lines.next().unwrap_or_default().to_owned();
+    let mut services = messages.clone();
+    let mut in_service = false;
+    for line in lines {
+        in_service |= line.starts_with("/// Generated ") && line.ends_with(" implementations.\n");
+        if in_service {
+            services.push_str(line);
+            in_service = line != "}\n";
+        } else {
+            messages.push_str(line);
+        }
     }
-    files.sort_by(|a, b| a.path.cmp(&b.path));
-    Ok(files)
+    (messages, services)
 }
 
 /// Generates the CRDs and the operator's RBAC rules.

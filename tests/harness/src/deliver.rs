@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use futures::StreamExt;
-use proto::client::{QueueClient, SettleOutcome};
 use proto::v1::{self, LeaseEvent, lease_event, lease_request};
+use rpc::client::{QueueClient, SettleOutcome};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -165,7 +165,7 @@ impl<'a> Leases<'a> {
             node: "d1".into(),
             incarnation: self.incarnation.clone(),
             boot_id: "boot".into(),
-            state_machine: proto::client::STATE_MACHINE,
+            state_machine: proto::version::STATE_MACHINE,
         };
         let (to, mut events) = self.client.lease(address, hello).await?;
         for shard in groups.into_iter().filter(|g| *g < self.shards) {

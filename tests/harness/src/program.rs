@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Result;
-use proto::{Role, pki};
+use rpc::{Role, pki};
 
 use crate::child::Process;
 

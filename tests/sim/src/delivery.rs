@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 use delivery::Journal;
 use lease::outcomes::{self, Stores};
 use lease::{Effect, FENCE_TIMEOUT, ItemId, KEEPALIVE_INTERVAL, LeasedItems, Leases};
+use proto::v1;
 use proto::v1::lease_request::What as Request;
-use proto::{TopologyView, v1};
 use queue::Rows;
+use rpc::TopologyView;
 
 use crate::attempts::Attempt;
 use crate::churn::{GROUP, slot_of};
@@ -112,7 +113,7 @@ impl Delivery {
             node: format!("delivery-{d}"),
             incarnation: u128::from(self.incarnation).to_be_bytes().to_vec().into(),
             boot_id: self.boot.to_string(),
-            state_machine: proto::client::STATE_MACHINE,
+            state_machine: proto::version::STATE_MACHINE,
         }
     }
 

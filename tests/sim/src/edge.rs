@@ -1,5 +1,5 @@
 //! Simulated edges. Requests, retries and client replies come from production code
-//! (`edge::append_core`, `proto::client::AppendRetryState`). A crashed edge forgets its in-flight
+//! (`edge::append_core`, `rpc::client::AppendRetryState`). A crashed edge forgets its in-flight
 //! messages; a client's resend has a new ID and looks like new mail to the queue.
 
 use std::collections::BTreeMap;
@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use edge::append_core::{Outcome, Placement, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection, outcome};
 use leader::AppendKind;
 use mail::Ulid;
-use proto::client::{APPEND_DEADLINE, AppendResult, AppendRetryState, Reply};
+use proto::v1;
 use proto::v1::append_request::What;
-use proto::{TopologyView, v1};
+use rpc::TopologyView;
+use rpc::client::{APPEND_DEADLINE, AppendResult, AppendRetryState, Reply};
 
 use crate::message::Draft;
 use crate::net::{Actor, Ask, Call, Packet};

@@ -2,9 +2,9 @@
 
 use lease::ItemId;
 use lease::outcomes::{self, SettleFollowUp};
-use proto::client::RetryState;
 use proto::v1;
 use queue::{LeaseSessionId, LeaseToken, SettleItem};
+use rpc::client::RetryState;
 
 use crate::attempts::id;
 use crate::net::{Actor, Ask, Call, Packet};

@@ -15,8 +15,8 @@ use harness::process::damage::{
 use harness::process::records::{HEADER_BYTES, Record, flip_bit, records};
 use harness::process::sink::Verdict;
 use harness::process::{Client, Cluster, Load, Sink, Spec, judge};
-use proto::client::QueueClient;
 use proto::v1::{AdminAction, ItemFilter};
+use rpc::client::QueueClient;
 
 /// The record type of `RELOCATED_BODY`.
 const RELOCATED_BODY: u8 = 6;

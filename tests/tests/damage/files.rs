@@ -12,9 +12,9 @@ use harness::process::damage::{
 use harness::process::records::flip_bit;
 use harness::process::{Client, Cluster, Load, Sink};
 use harness::queue;
-use proto::client::{AppendResult, QueueClient};
 use proto::v1::append_request::What;
 use proto::v1::{self, AdminAction, ItemFilter};
+use rpc::client::{AppendResult, QueueClient};
 
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -8,8 +8,9 @@ use std::time::{Duration, Instant};
 
 use harness::process::sink::Verdict;
 use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
+use proto::v1::AdminAction;
 use proto::v1::{DiskStatus, ItemFilter};
-use proto::{client::QueueClient, v1::AdminAction};
+use rpc::client::QueueClient;
 
 /// Timeout for all messages to be accepted and the queue to drain.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(3_600);

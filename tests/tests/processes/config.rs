@@ -6,8 +6,8 @@ use std::process::Output;
 use std::time::{Duration, Instant};
 
 use harness::process::{Cluster, Sink, Spec};
-use proto::Role;
 use rcgen::{KeyPair, PKCS_ED25519};
+use rpc::Role;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;

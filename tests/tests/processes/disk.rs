@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use harness::child::run;
 use harness::process::disk::{SmallDisk, can_mount};
 use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
-use proto::client::QueueClient;
+use rpc::client::QueueClient;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
-use proto::QueueClient;
 use proto::v1::{AddNodeRequest, MembersResponse};
+use rpc::QueueClient;
 
 const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
 /// Timeout for mail to be accepted, the queue to drain, or placement to converge.

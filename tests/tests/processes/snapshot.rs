@@ -10,8 +10,8 @@ use harness::process::client::Outcome;
 use harness::process::records::{Record, flip_bit, records};
 use harness::process::sink::Verdict;
 use harness::process::{Client, Cluster, Load, Sink, Spec, judge, size};
-use proto::client::QueueClient;
 use proto::v1::{AdminAction, ItemFilter};
+use rpc::client::QueueClient;
 
 /// Timeout for all waits.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use harness::deliver::deliver_all;
 use harness::queue::{Options, Queue, append};
-use proto::client::{AppendResult, QueueClient, SummaryCompleteness};
 use proto::v1;
+use rpc::client::{AppendResult, QueueClient, SummaryCompleteness};
 
 fn body(n: usize) -> Bytes {
     Bytes::from(format!("Subject: {n}\r\n\r\n{}\r\n", "x".repeat(1000)))

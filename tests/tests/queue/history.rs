@@ -10,12 +10,13 @@ use bytes::Bytes;
 use events::{Dimension, Event, EventId, Filter, Kind, ReportQuery};
 use harness::deliver::deliver_all;
 use harness::queue::{Options, Queue, message, wall_ms};
-use proto::client::HISTORY_EVENTS_MAX;
-use proto::tls::{Connector, endpoint};
 use proto::v1::append_request::What;
-use proto::v1::history_client::HistoryClient;
-use proto::{NodeTls, QueueClient, Role, Ulid, pki, v1};
+use proto::{Ulid, v1};
 use queue_node::HistorySettings;
+use rpc::client::HISTORY_EVENTS_MAX;
+use rpc::grpc::history_client::HistoryClient;
+use rpc::tls::{Connector, endpoint};
+use rpc::{NodeTls, QueueClient, Role, pki};
 use tokio::sync::watch;
 
 const SHARDS: u32 = 2;

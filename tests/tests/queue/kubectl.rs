@@ -9,10 +9,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use gateway::{Directory, Relay, Reviewer, Status, User, Verb};
 use harness::queue::{Options, Queue, append, free_address};
-use proto::client::Gateway;
-use proto::pki::CertificateAndKey;
 use proto::v1::{AdminAction, ItemFilter};
-use proto::{AppendResult, CallError, QueueClient};
+use rpc::client::Gateway;
+use rpc::pki::CertificateAndKey;
+use rpc::{AppendResult, CallError, QueueClient};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 

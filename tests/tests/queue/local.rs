@@ -7,10 +7,11 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use harness::deliver::deliver_all;
 use harness::queue::{Options, Queue, append};
-use proto::client::{
+use proto::v1;
+use rpc::Role;
+use rpc::client::{
     AppendResult, FrameStream, LocalNode, LocalNodes, OpenStreamResult, QueueClient,
 };
-use proto::{Role, v1};
 use tokio::time::timeout;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use harness::queue::{Options, Queue};
-use proto::QueueClient;
+use rpc::QueueClient;
 
 async fn wait_for_machines(admin: &QueueClient, expected: [&str; 3]) {
     let mut listed: Vec<String> = Vec::new();

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use harness::queue::{Options, Queue, wall_ms};
-use proto::client::{KeyWatch, RecordsClient, WriteOutcome};
 use proto::v1::{RecordWrite, UpgradeAction};
-use proto::{CallError, Role, pki};
+use rpc::client::{KeyWatch, RecordsClient, WriteOutcome};
+use rpc::{CallError, Role, pki};
 use tokio::time::timeout;
 
 const PREFIX: &str = "suppression/shop/";

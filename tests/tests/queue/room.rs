@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use harness::deliver::deliver_all;
 use harness::queue::{Options, Queue, append, message, wall_ms};
-use proto::client::{AppendResult, QueueClient};
 use proto::v1::append_request::What;
+use rpc::client::{AppendResult, QueueClient};
 
 /// Small segments, so that a test fills many.
 const SEGMENT_BYTES: u64 = 2 << 20;

@@ -9,12 +9,13 @@ use anyhow::Result;
 use bytes::Bytes;
 use events::{Filter, Kind, ReportQuery};
 use harness::queue::{Options, Queue, message, wall_ms};
-use proto::client::SummaryCompleteness;
-use proto::identity::TENANT_HEADER;
-use proto::tls::{Connector, endpoint};
+use proto::Ulid;
 use proto::v1::{self, AdminAction, ItemFilter, append_request::What};
-use proto::{AppendResult, CallError, NodeTls, QueueClient, Role, Ulid, pki};
 use queue::view::LIST_SCAN_ROWS_MAX;
+use rpc::client::SummaryCompleteness;
+use rpc::identity::TENANT_HEADER;
+use rpc::tls::{Connector, endpoint};
+use rpc::{AppendResult, CallError, NodeTls, QueueClient, Role, pki};
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 

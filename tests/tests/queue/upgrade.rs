@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use harness::queue::{Options, Queue};
-use proto::QueueClient;
 use proto::v1::UpgradeAction;
+use rpc::QueueClient;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

@@ -32,8 +32,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use lease::sharing::{RewrittenFields, SignatureScope};
 use mail::{Mailbox, Ulid};
-use proto::{QueueClient, v1};
+use proto::v1;
 use resource::{AcceptanceInfo, Catalog};
+use rpc::QueueClient;
 use tokio::sync::watch;
 
 pub use self::keys::{Algorithm, MissingKey, SigningKey, SigningKeys};

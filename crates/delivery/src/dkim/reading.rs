@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use mail::mime::{ContentScan, NextHopSupport};
-use proto::QueueClient;
+use rpc::QueueClient;
 
 use super::header::{Header, HeaderScanner};
 use super::sign::BodyHash;

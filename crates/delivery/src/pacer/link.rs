@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use proto::{QueueClient, v1};
+use proto::v1;
+use rpc::QueueClient;
 use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Code;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dns::{Answer, Resolver};
-use proto::QueueClient;
+use rpc::QueueClient;
 use tls_policy::cache::{DueFetch, FetchedPolicy};
 use tls_policy::sts::{Mode, Policy, Record, policy_host, record_name};
 use tokio::sync::Semaphore;

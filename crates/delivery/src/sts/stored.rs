@@ -4,8 +4,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use proto::client::{CallError, RECORD_VALUE_MAX};
-use proto::{QueueClient, v1};
+use proto::limits::RECORD_VALUE_MAX;
+use proto::v1;
+use rpc::QueueClient;
+use rpc::client::CallError;
 use tls_policy::cache::FetchedPolicy;
 
 /// Timeout for reading the stored policy. A shard elects a new leader within this time.

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use dns::Resolver;
-use proto::QueueClient;
+use rpc::QueueClient;
 use suppression::Checker;
 
 use crate::configured::LiveConfig;

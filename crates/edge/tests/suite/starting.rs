@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fake_queue::FakeQueue;
-use proto::client::{ClientConfig, QueueClient};
-use proto::{NodeTls, Role, pki, v1};
+use proto::v1;
+use rpc::client::{ClientConfig, QueueClient};
+use rpc::{NodeTls, Role, pki};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -37,7 +38,7 @@ async fn first_client_waits_for_queue_format_version() {
     let mut client = Client::connect(edge.addresses()[0]).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     let topology = |address: &str| v1::Topology {
-        state_machine: proto::client::STATE_MACHINE,
+        state_machine: proto::version::STATE_MACHINE,
         ..fake_queue::single_node_topology(address, 4)
     };
     let store = Arc::new(Store::default());

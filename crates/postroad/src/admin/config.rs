@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use proto::QueueClient;
-use proto::client::{ConfigView, PutChange, PutError};
 use proto::v1::{ConfigAudience, ConfigDocument, ConfigNode, RejectedDocument};
 use resource::{Audience, Document, Requirement};
+use rpc::QueueClient;
+use rpc::client::{ConfigView, PutChange, PutError};
 use serde_json::{Value, json};
 
 use super::table::{plain, table};

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use proto::QueueClient;
-use proto::client::ConfigView;
 use proto::v1::{ConfigAudience, ConfigListed};
 use resource::kind_named;
+use rpc::QueueClient;
+use rpc::client::ConfigView;
 use serde_json::{Value, json};
 
 use super::config::{short_hash, warn_about_local_config};

@@ -7,9 +7,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use proto::NodeTls;
-use proto::QueueClient;
-use proto::client::ClientConfig;
+use rpc::NodeTls;
+use rpc::QueueClient;
+use rpc::client::ClientConfig;
 
 use crate::failure::Failure;
 use crate::first_start;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use proto::QueueClient;
 use proto::v1::{KnownNames, WhyRequest};
 use resource::pacing::Pacing;
+use rpc::QueueClient;
 
 use super::table::plain;
 

@@ -1,7 +1,7 @@
 //! `postroad pause` and `postroad resume`.
 
-use proto::QueueClient;
 use proto::v1::{ManualPause, PauseRequest, PauseResponse};
+use rpc::QueueClient;
 use serde_json::{Value, json};
 
 use super::history::text::{or_fallback, time_ahead};

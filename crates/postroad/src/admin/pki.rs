@@ -1,6 +1,6 @@
 //! `postroad pki`: certificates without Kubernetes.
 
-use proto::{Role, pki};
+use rpc::{Role, pki};
 
 use crate::failure::Failure;
 use crate::settings::PkiCommand;

@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use proto::QueueClient;
-use proto::client::{PutChange, RemovedDomain};
 use proto::v1::ConfigDocument;
 use resource::{
     DocumentKey, DocumentKind, RETIREMENT_GRACE_MS, RetiredDomain, domain_of_key, retire,
 };
+use rpc::QueueClient;
+use rpc::client::{PutChange, RemovedDomain};
 
 use super::config::{failure, to_wire};
 use crate::failure::Failure;

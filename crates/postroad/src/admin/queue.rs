@@ -1,7 +1,8 @@
 //! `postroad queue summary|list|show|hold|release|retry|drop`.
 
+use proto::ulid_bytes;
 use proto::v1::{AdminAction, DestinationSummary, ItemFilter, ItemSummary};
-use proto::{QueueClient, ulid_bytes};
+use rpc::QueueClient;
 use serde_json::{Value, json};
 
 use super::names::{self, Selection};

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use prost::Message;
-use proto::QueueClient;
 use resource::encode::{self, ResourceId};
 use resource::seal::{SealContext, SealingKeys, SecretBody};
 use resource::{Compiled, Document};
+use rpc::QueueClient;
 
 use super::key_files;
 use crate::failure::Failure;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures::future::{join_all, try_join_all};
-use proto::QueueClient;
+use rpc::QueueClient;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 use webhook::stored::{

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proto::v1::{ConfigNode, NodeStatus, RejectedDocument};
-use proto::{CallError, QueueClient};
+use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
 
 use super::config::rejection;

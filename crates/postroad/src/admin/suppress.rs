@@ -1,6 +1,6 @@
 //! `postroad suppress`: manages the addresses and domains to which a tenant's mail is not sent.
 
-use proto::{NodeTls, QueueClient, Role};
+use rpc::{NodeTls, QueueClient, Role};
 use serde_json::{Value, json};
 use suppression::{
     Cause, DAY_MS, Entry, TEXT_BYTES_MAX, Table, clean_text, file, format_time, normalize_address,

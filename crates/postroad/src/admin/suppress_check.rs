@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use proto::QueueClient;
-use proto::client::{ConfigView, DOMAIN_SUPPRESSION_SINCE};
 use proto::v1::ConfigNode;
+use rpc::QueueClient;
+use rpc::client::{ConfigView, DOMAIN_SUPPRESSION_SINCE};
 use suppression::Entry;
 
 use super::table::plain;
@@ -86,7 +86,7 @@ impl ClusterConfigStatus {
 
 fn delivery_nodes(view: &ConfigView) -> impl Iterator<Item = &ConfigNode> {
     let nodes = view.nodes.iter();
-    nodes.filter(|node| node.role == proto::Role::Delivery.as_str())
+    nodes.filter(|node| node.role == rpc::Role::Delivery.as_str())
 }
 
 /// Warns of addresses that were probably meant as patterns.

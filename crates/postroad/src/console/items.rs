@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use maud::{Markup, html};
+use proto::ulid_bytes;
 use proto::v1::{ItemFilter, ItemRef, ItemSummary, ListResponse};
-use proto::{CallError, QueueClient, ulid_bytes};
+use rpc::{CallError, QueueClient};
 
 use super::page::status_badge;
 use crate::admin::item;

@@ -7,8 +7,8 @@ use events::{Detail, Event, Filter};
 use futures::future::join;
 use maud::{Markup, html};
 use proto::Ulid;
-use proto::client::HISTORY_EVENTS_MAX;
 use proto::v1::{ItemSummary, ShowResponse};
+use rpc::client::HISTORY_EVENTS_MAX;
 use web::{Page, Params, Tone};
 
 use super::page::{self, capitalized, status_badge};

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use events::{Event, Filter, Kind};
 use futures::future::try_join_all;
 use maud::{Markup, html};
-use proto::client::HISTORY_EVENTS_MAX;
+use rpc::client::HISTORY_EVENTS_MAX;
 use web::{Page, Params, Tone};
 
 use super::flags::Flags;

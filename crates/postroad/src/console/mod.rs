@@ -28,7 +28,7 @@ pub use message::timeline;
 /// State shared by all console pages.
 #[derive(Clone)]
 pub struct Console {
-    pub client: proto::QueueClient,
+    pub client: rpc::QueueClient,
     pub site: Arc<web::Site>,
     /// The `-f` directory of `up`.
     pub files: Option<PathBuf>,

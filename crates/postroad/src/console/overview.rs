@@ -10,8 +10,8 @@ use axum::response::Response;
 use events::{Counts, Dimension, Kind, ReportQuery, Table};
 use futures::future::join5;
 use maud::{Markup, html};
-use proto::client::{Summary, SummaryCompleteness};
 use proto::v1::{ItemFilter, ItemSummary};
+use rpc::client::{Summary, SummaryCompleteness};
 use web::{Bar, Page, Series, Tone};
 
 use super::page::{self, capitalized, count};

@@ -181,7 +181,7 @@ pub(super) fn link(path: &str, params: &Params, names: &[&str], more: &[(&str, &
 
 #[cfg(test)]
 mod tests {
-    use proto::CallError;
+    use rpc::CallError;
 
     use super::*;
 

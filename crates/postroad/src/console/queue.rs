@@ -9,8 +9,8 @@ use axum::http::Uri;
 use axum::response::Response;
 use futures::future::{join, join_all, join3, try_join_all};
 use maud::{Markup, html};
-use proto::client::{Summary, SummaryCompleteness};
 use proto::v1::{DestinationSummary, ItemFilter, ItemSummary};
+use rpc::client::{Summary, SummaryCompleteness};
 use web::{Page, Params, number};
 
 use super::actions::{self, FILTERS};

@@ -6,7 +6,7 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
-use proto::CallError;
+use rpc::CallError;
 use web::{Page, Params};
 
 use super::{Console, page};

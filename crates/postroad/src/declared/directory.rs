@@ -1,7 +1,7 @@
 //! Reports the state of a node's own directory to the queue, for `status` and `config status`.
 
 use proto::v1::RejectedDocument;
-use proto::{QueueClient, Role};
+use rpc::{QueueClient, Role};
 
 use crate::resource_dir::WatchedDir as Files;
 use crate::secret_files::SECRETS;

@@ -15,7 +15,7 @@ use std::sync::{Arc, mpsc};
 use clap::{Args, FromArgMatches};
 use futures::FutureExt;
 use inbox::Inbox;
-use proto::client::LocalNodes;
+use rpc::client::LocalNodes;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -72,7 +72,7 @@ pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
         links: [&[inbox_link][..], console::LINKS].concat(),
     };
     let console = Console {
-        client: up::client(&relay.opened, proto::Role::Admin, &LocalNodes::default())?,
+        client: up::client(&relay.opened, rpc::Role::Admin, &LocalNodes::default())?,
         site: Arc::new(site.clone()),
         files: Some(files),
         resolver: Some(resolver),
@@ -188,7 +188,7 @@ fn try_command(smtp: SocketAddr) -> String {
 }
 
 fn bind(address: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)> {
-    let listener = TcpListener::from_std(proto::listen::bind(address)?)?;
+    let listener = TcpListener::from_std(rpc::listen::bind(address)?)?;
     let bound = listener.local_addr()?;
     Ok((listener, bound))
 }

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use proto::{NodeTls, Role, pki};
+use rpc::{NodeTls, Role, pki};
 
 use super::{Installation, io_failure, pki_dir};
 use crate::failure::Failure;

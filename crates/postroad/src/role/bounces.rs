@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use events::Event;
-use proto::{ClientConfig, QueueClient};
+use rpc::{ClientConfig, QueueClient};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 

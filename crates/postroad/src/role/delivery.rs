@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use dns::Resolver;
 use futures::future::{FutureExt, TryFutureExt, try_join};
-use proto::QueueClient;
+use rpc::QueueClient;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -19,11 +19,11 @@ use crate::telemetry;
 pub async fn run_delivery(settings: settings::Delivery) -> Result<(), Failure> {
     let metrics = telemetry::start_metrics(&[delivery::COUNTERS])?;
     let name = node_name(settings.node.name.as_deref());
-    let tls = certificate(&settings.node.pki, proto::Role::Delivery)?;
+    let tls = certificate(&settings.node.pki, rpc::Role::Delivery)?;
     let stop = CancellationToken::new();
     let queue = client(&settings.node, tls, &name)?;
     let files = settings.node.files.as_deref();
-    let (pool, role) = (settings.node.pool.as_deref(), proto::Role::Delivery);
+    let (pool, role) = (settings.node.pool.as_deref(), rpc::Role::Delivery);
     let followed = declared::follow(files, pool, &queue, settings.seal, role, &stop).await?;
     let hostname = process_name(settings.mail.hostname.as_deref())?;
     private::directory(&settings.data, &private::DELIVERY)?;

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use ::edge::AddressSource;
-use proto::QueueClient;
 use resource::{AuthUse, ClientAddress, ProcessName};
+use rpc::QueueClient;
 use tokio_util::sync::CancellationToken;
 
 use super::{Probe, Role, certificate, client, node_name, process_name, resolver, serve_alone};
@@ -23,11 +23,11 @@ const SMTP_PORT: u16 = 25;
 pub async fn run_edge(settings: settings::Edge) -> Result<(), Failure> {
     let metrics = telemetry::start_metrics(&[edge::COUNTERS])?;
     let name = node_name(settings.node.name.as_deref());
-    let tls = certificate(&settings.node.pki, proto::Role::Edge)?;
+    let tls = certificate(&settings.node.pki, rpc::Role::Edge)?;
     let stop = CancellationToken::new();
     let queue = client(&settings.node, tls, &name)?;
     let files = settings.node.files.as_deref();
-    let (pool, role) = (settings.node.pool.as_deref(), proto::Role::Edge);
+    let (pool, role) = (settings.node.pool.as_deref(), rpc::Role::Edge);
     let followed = declared::follow(files, pool, &queue, None, role, &stop).await?;
     let hostname = process_name(settings.mail.hostname.as_deref())?;
     let between_servers = settings.listen.iter().any(|at| at.port() == SMTP_PORT);

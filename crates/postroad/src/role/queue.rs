@@ -2,8 +2,8 @@
 
 use std::num::NonZeroU64;
 
-use proto::Identity;
-use proto::client::ClientConfig;
+use rpc::Identity;
+use rpc::client::ClientConfig;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -76,7 +76,7 @@ fn queue_config(settings: &settings::QueueNode) -> Result<queue_node::Config, Fa
     let initial = settings.initial();
     let tls = certificate(
         settings.pki.as_deref().ok_or_else(absent)?,
-        proto::Role::Queue,
+        rpc::Role::Queue,
     )?;
     let proved: Identity = tls.identity();
     if proved.name != node.to_string() {

@@ -14,7 +14,7 @@ spec: {domain: shop.example, inbound: {targets: [{host: a.test, tls: Required, c
 
 #[test]
 fn bundle_is_read_in_any_encoding_and_last_good_one_is_kept() {
-    let pair = proto::pki::make_ca("test", SystemTime::now(), Duration::from_secs(60)).unwrap();
+    let pair = rpc::pki::make_ca("test", SystemTime::now(), Duration::from_secs(60)).unwrap();
     let der = keys::certificates(pair.certificate.as_bytes())
         .unwrap()
         .remove(0)

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use events::{Filter, Kind};
-use proto::client::ClientConfig;
-use proto::{NodeTls, QueueClient};
+use rpc::client::ClientConfig;
+use rpc::{NodeTls, QueueClient};
 
 use super::hop::{Behaviour, MockHop, line};
 use super::{PLAIN, REFUSES, submit};

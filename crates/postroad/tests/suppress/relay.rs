@@ -6,8 +6,8 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use proto::client::ClientConfig;
-use proto::{NodeTls, QueueClient};
+use rpc::client::ClientConfig;
+use rpc::{NodeTls, QueueClient};
 use serde_json::Value;
 
 use crate::world::{TestEnv, Up};

@@ -3,7 +3,7 @@
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
-use proto::{Role, pki};
+use rpc::{Role, pki};
 
 use crate::world::{TestEnv, without_trace};
 use crate::{MESSAGE, list, with_crlf};

@@ -50,7 +50,7 @@ impl Backfill {
                         "missing history was copied from another node"
                     ),
                     Err(status) => {
-                        let reason = proto::client::describe_status(&status);
+                        let reason = rpc::client::describe_status(&status);
                         tracing::debug!(
                             shard,
                             node,

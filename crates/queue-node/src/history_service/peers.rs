@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use proto::NodeTls;
-use proto::tls::{Connector, endpoint};
-use proto::v1::{self, history_client::HistoryClient};
+use proto::v1;
+use rpc::NodeTls;
+use rpc::grpc::history_client::HistoryClient;
+use rpc::tls::{Connector, endpoint};
 use tokio::sync::watch;
 use tonic::transport::Channel;
 

@@ -5,10 +5,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use events::{Detail, Dimension, DomainPartition, Event, EventId, Filter, ReportQuery};
-use proto::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX};
-use proto::identity::tenant_scope;
-use proto::v1::{self, history_server};
-use proto::{Permission, Role, require};
+use proto::v1;
+use rpc::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX};
+use rpc::grpc::history_server;
+use rpc::identity::tenant_scope;
+use rpc::{Permission, Role, require};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Response, Status};
 

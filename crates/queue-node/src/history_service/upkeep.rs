@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use history::Statistics;
-use proto::{NodeTls, v1};
+use proto::v1;
+use rpc::NodeTls;
 use tokio::sync::watch;
 use tokio::time::sleep;
 

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use proto::v1;
-use proto::v1::peer_client::PeerClient;
 use queue::control::NodeRow;
+use rpc::grpc::peer_client::PeerClient;
 use tokio::sync::watch;
 
 use crate::config::{Config, Error, InitialState};
@@ -196,7 +196,7 @@ impl Handshake {
         let initial: Vec<u64> = config.initial_cluster.keys().copied().collect();
         let mut heard = BTreeMap::new();
         // The initial nodes do not start at exactly the same time.
-        let missing = proto::outage::Outage::new(BOOTSTRAP_LOG_THRESHOLD);
+        let missing = rpc::outage::Outage::new(BOOTSTRAP_LOG_THRESHOLD);
         loop {
             let own = self.own();
             match first_start(&own, &initial, &heard) {
@@ -280,13 +280,13 @@ impl Handshake {
         address: &str,
     ) -> Result<Introduction, Error> {
         let heard = |text: String| Error::Recovered(text);
-        let connector = proto::tls::Connector::to_node(config.tls.clone(), &node.to_string());
+        let connector = rpc::tls::Connector::to_node(config.tls.clone(), &node.to_string());
         let call = async {
-            let endpoint = proto::tls::endpoint(address).map_err(heard)?;
+            let endpoint = rpc::tls::endpoint(address).map_err(heard)?;
             let channel = endpoint
                 .connect_with_connector(connector)
                 .await
-                .map_err(|e| heard(proto::format_error_chain(&e)))?;
+                .map_err(|e| heard(rpc::format_error_chain(&e)))?;
             let mut client = PeerClient::new(channel);
             client
                 .introduce(self.to_wire())

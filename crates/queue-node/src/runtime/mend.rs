@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mail::Digester;
 use proto::v1;
-use proto::v1::peer_client::PeerClient;
+use rpc::grpc::peer_client::PeerClient;
 use tokio::sync::{Notify, Semaphore};
 use tonic::transport::Channel;
 
@@ -294,7 +294,7 @@ impl BodyRepairer {
             whole,
         };
         let mut client = PeerClient::new(self.channel(node, address)?)
-            .max_decoding_message_size(proto::tls::MESSAGE_BYTES_MAX);
+            .max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
         let answer = client.fetch_entry(request).await;
         answer
             .map(tonic::Response::into_inner)
@@ -313,8 +313,8 @@ impl BodyRepairer {
             return Ok(channel.clone());
         }
         let connector =
-            proto::tls::Connector::to_node(self.inner.config.tls.clone(), &node.to_string());
-        let channel = proto::tls::endpoint(address)?.connect_with_connector_lazy(connector);
+            rpc::tls::Connector::to_node(self.inner.config.tls.clone(), &node.to_string());
+        let channel = rpc::tls::endpoint(address)?.connect_with_connector_lazy(connector);
         channels.retain(|(other, _), _| *other != node);
         channels.insert(key, channel.clone());
         Ok(channel)

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use leader::GroupOrder;
 use proto::v1;
-use proto::v1::peer_client::PeerClient;
 use queue::control::{CONTROL_GROUP, Placement};
+use rpc::grpc::peer_client::PeerClient;
 use tokio::sync::{oneshot, watch};
 use tonic::transport::Channel;
 
@@ -149,8 +149,8 @@ pub async fn steer(
 }
 
 fn connect(config: &Config, node: u64, address: &str) -> Result<Channel, String> {
-    let connector = proto::tls::Connector::to_node(config.tls.clone(), &node.to_string());
-    Ok(proto::tls::endpoint(address)?.connect_with_connector_lazy(connector))
+    let connector = rpc::tls::Connector::to_node(config.tls.clone(), &node.to_string());
+    Ok(rpc::tls::endpoint(address)?.connect_with_connector_lazy(connector))
 }
 
 async fn send_request(
@@ -160,7 +160,7 @@ async fn send_request(
     let mut client = PeerClient::new(channel);
     match tokio::time::timeout(RESPONSE_TIMEOUT, client.steer(request)).await {
         Ok(Ok(report)) => Ok(report.into_inner()),
-        Ok(Err(status)) => Err(proto::client::describe_status(&status)),
+        Ok(Err(status)) => Err(rpc::client::describe_status(&status)),
         Err(_) => Err(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs())),
     }
 }

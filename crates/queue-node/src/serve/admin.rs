@@ -3,11 +3,11 @@
 
 use futures::StreamExt;
 use leader::UpgradeChoice;
-use proto::identity::tenant_scope;
 use proto::v1;
-use proto::v1::admin_server::Admin;
-use proto::v1::queue_server::Queue;
-use proto::{Permission, Role, require};
+use rpc::grpc::admin_server::Admin;
+use rpc::grpc::queue_server::Queue;
+use rpc::identity::tenant_scope;
+use rpc::{Permission, Role, require};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -92,7 +92,7 @@ impl Queue for Services {
         let asked = request.into_inner();
         let client = counts.then(|| {
             let name = format!("{} {}", peer.role.as_str(), asked.name);
-            let knows = proto::client::state_machine(asked.state_machine);
+            let knows = proto::version::state_machine(asked.state_machine);
             self.directory.register_client(name, knows)
         });
         let mut watch = self.directory.watch();
@@ -236,7 +236,7 @@ impl Admin for Services {
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
         require(&request, Permission::Admin)?;
         let request = request.into_inner();
-        proto::tls::endpoint(&request.peer_address).map_err(Status::invalid_argument)?;
+        rpc::tls::endpoint(&request.peer_address).map_err(Status::invalid_argument)?;
         self.members_call(|to| MembersCall::Add(request, to)).await
     }
 

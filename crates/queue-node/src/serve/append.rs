@@ -2,9 +2,9 @@
 
 use futures::TryStreamExt;
 use leader::AppendKind;
-use proto::client::FrameStream;
 use proto::v1;
 use proto::v1::append_request::What;
+use rpc::client::FrameStream;
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::Status;
 

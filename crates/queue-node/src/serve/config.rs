@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use proto::identity::tenant_scope;
 use proto::v1;
-use proto::v1::config_server::Config;
-use proto::{Permission, Role, require};
+use rpc::grpc::config_server::Config;
+use rpc::identity::tenant_scope;
+use rpc::{Permission, Role, require};
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
@@ -137,7 +137,7 @@ impl Services {
 
 fn check_name(name: &str) -> Result<(), Status> {
     let good = |c: char| !c.is_control();
-    match name.len() <= proto::identity::NAME_BYTES_MAX && name.chars().all(good) {
+    match name.len() <= rpc::identity::NAME_BYTES_MAX && name.chars().all(good) {
         true => Ok(()),
         false => Err(Status::invalid_argument(
             "the node's name (--name) is too long, or holds control characters",

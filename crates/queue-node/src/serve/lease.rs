@@ -8,10 +8,10 @@ use std::sync::atomic::Ordering;
 use futures::TryStreamExt;
 use leader::{Outgoing, StreamId, UnreadableBody};
 use prost::Message as _;
-use proto::client::FrameStream;
 use proto::v1;
 use proto::v1::lease_event::What;
 use proto::v1::lease_request;
+use rpc::client::FrameStream;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 

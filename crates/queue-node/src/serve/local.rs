@@ -1,8 +1,9 @@
 //! The Append, Lease and Settle streams for clients in this process.
 
 use futures::StreamExt;
-use proto::client::{FrameStream, LocalNode, OpenStreamResult};
-use proto::{Permission, Role, v1};
+use proto::v1;
+use rpc::client::{FrameStream, LocalNode, OpenStreamResult};
+use rpc::{Permission, Role};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -24,7 +25,7 @@ impl LocalServices {
         frames: FrameStream<Q>,
         serve: impl FnOnce(FrameStream<Q>) -> FrameStream<A>,
     ) -> OpenStreamResult<A> {
-        if !proto::allowed(caller, right) {
+        if !rpc::allowed(caller, right) {
             let text = format!("a node of role {caller} may not {right:?}");
             return Err(Status::permission_denied(text));
         }

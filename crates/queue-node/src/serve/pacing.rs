@@ -4,11 +4,11 @@ use std::sync::atomic::Ordering;
 
 use prost::Message;
 use proto::v1;
-use proto::v1::pacing_server::Pacing;
-use proto::{Permission, require};
 use queue::config::Configuration;
 use replica::wire::config::put_from_request;
 use resource::document::{AccountBody, DocumentKey, DocumentKind, DomainBody};
+use rpc::grpc::pacing_server::Pacing;
+use rpc::{Permission, require};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 

@@ -4,11 +4,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use proto::v1;
-use proto::v1::peer_server::Peer;
 use proto::v1::snapshot_chunk::What::Begin;
-use proto::{LogLimiter, Permission, require};
+use rpc::grpc::peer_server::Peer;
+use rpc::{Permission, require};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
+use util::LogLimiter;
 
 use super::{PeerRunning, PeerServices, ResponseStream};
 use crate::event::{RaftEvent, StateEvent};

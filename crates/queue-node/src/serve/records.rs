@@ -2,12 +2,14 @@
 //! leader.
 
 use bytes::Bytes;
-use proto::client::{RECORD_GETS_MAX, RECORD_KEY_MAX};
-use proto::identity::tenant_scope;
-use proto::v1::records_server::Records;
-use proto::{Permission, require, v1};
+use proto::limits::RECORD_KEY_MAX;
+use proto::v1;
 use replica::state::RecordPage;
 use replica::wire::log::batch_from_request;
+use rpc::client::RECORD_GETS_MAX;
+use rpc::grpc::records_server::Records;
+use rpc::identity::tenant_scope;
+use rpc::{Permission, require};
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Request, Response, Status};
 

@@ -1,10 +1,10 @@
 //! The Settle stream.
 
 use futures::TryStreamExt;
-use proto::client::FrameStream;
 use proto::v1;
 use queue::{LeaseSessionId, LeaseToken, SettleItem};
 use replica::wire::log::{WireError, item_ref, result_from_wire};
+use rpc::client::FrameStream;
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::Status;
 

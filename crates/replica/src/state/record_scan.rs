@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use fjall::Readable;
-use proto::client::RECORD_KEY_MAX;
+use proto::limits::RECORD_KEY_MAX;
 use queue::Record;
 
 use super::{GroupState, Store, StoreError, codec, key};
@@ -14,7 +14,7 @@ use super::{GroupState, Store, StoreError, codec, key};
 /// Rows of one page. The largest records then stay below the size of a gRPC message.
 const PAGE_ROWS_MAX: usize = 1_000;
 
-const _: () = assert!(PAGE_ROWS_MAX * super::ROW_MAX < proto::tls::MESSAGE_BYTES_MAX);
+const _: () = assert!(PAGE_ROWS_MAX * super::ROW_MAX < rpc::tls::MESSAGE_BYTES_MAX);
 
 /// A page that is not read yet. Later entries and flushes do not change it.
 pub struct RecordScan {

@@ -13,8 +13,8 @@ use super::log::WireError;
 const _: () = {
     assert!(resource::document::KEY_BYTES_MAX == queue::config::KEY_BYTES_MAX);
     assert!(resource::document::BODY_BYTES_MAX == queue::config::BODY_BYTES_MAX);
-    assert!(proto::client::PUT_DOCUMENTS_MAX == queue::config::PUT_DOCUMENTS_MAX);
-    assert!(proto::client::PUT_OCTETS_MAX == queue::config::PUT_OCTETS_MAX);
+    assert!(proto::limits::PUT_DOCUMENTS_MAX == queue::config::PUT_DOCUMENTS_MAX);
+    assert!(proto::limits::PUT_OCTETS_MAX == queue::config::PUT_OCTETS_MAX);
     // The digest, generation and framing take less than 64 bytes per document.
     let framing = queue::config::PUT_DOCUMENTS_MAX * 64 + 512;
     assert!(queue::config::PUT_OCTETS_MAX + framing <= super::log::CONTEXT_MAX);

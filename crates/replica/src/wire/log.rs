@@ -28,7 +28,7 @@ pub use validate::*;
 /// mixed-version tests.
 pub const STATE_MACHINE_VERSION: u32 = queue::version::NEWEST;
 
-const _: () = assert!(STATE_MACHINE_VERSION == proto::client::STATE_MACHINE);
+const _: () = assert!(STATE_MACHINE_VERSION == proto::version::STATE_MACHINE);
 
 /// Maximum size of an entry's context in bytes. The edge replies 452 4.5.3 to a RCPT that would
 /// exceed 240 KiB, leaving room for the leader's additions.

@@ -194,7 +194,7 @@ fn lose_a_dkim_record(domain: &Domain<'_>, server: &mut Knot) -> Result<()> {
 
 /// A paused RelayCluster, whose CA is not rotated and has five days of its year left.
 fn declare_an_aged_ca(relay: &Relay<'_>) -> Result<()> {
-    let ca = proto::pki::make_ca("aged.mail", SystemTime::now() - 360 * DAY, 365 * DAY)?;
+    let ca = rpc::pki::make_ca("aged.mail", SystemTime::now() - 360 * DAY, 365 * DAY)?;
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret", "type": "postroad.dev/ca",
         "metadata": {"name": "aged-ca", "namespace": "mail"},

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, ensure};
 use harness::process::damage::{self, DAMAGED_NODE, FLUSH_WAIT, StartOutcome, WAIT_TIMEOUT};
 use harness::process::records::{flip_bit, records};
 use harness::process::{Client, Cluster, Load, Spec};
-use proto::Role;
+use rpc::Role;
 use serde_json::{Value, json};
 
 use crate::relay::MAIL;

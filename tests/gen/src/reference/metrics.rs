@@ -33,11 +33,11 @@ mod operator;
 #[path = "../../../../crates/postroad/src/describe.rs"]
 mod postroad;
 #[allow(dead_code, reason = "nothing is counted here")]
-#[path = "../../../../proto/src/describe.rs"]
-mod proto;
-#[allow(dead_code, reason = "nothing is counted here")]
 #[path = "../../../../crates/queue-node/src/describe.rs"]
 mod queue_node;
+#[allow(dead_code, reason = "nothing is counted here")]
+#[path = "../../../../crates/rpc/src/describe.rs"]
+mod rpc;
 #[allow(dead_code, reason = "nothing is counted here")]
 #[path = "../../../../crates/webhook/src/describe.rs"]
 mod webhook;
@@ -94,8 +94,8 @@ const SOURCES: &[Source] = &[
     },
     Source {
         component: "all nodes",
-        paths: &["proto/src"],
-        types: &[("counter", proto::COUNTERS), ("gauge", proto::GAUGES)],
+        paths: &["crates/rpc/src"],
+        types: &[("counter", rpc::COUNTERS), ("gauge", rpc::GAUGES)],
     },
     Source {
         component: "operator",

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use free_port::free_port;
-use proto::client::{ClientConfig, QueueClient};
 use proto::v1::{AdminAction, ItemFilter};
-use proto::{NodeTls, Role, pki};
+use rpc::client::{ClientConfig, QueueClient};
+use rpc::{NodeTls, Role, pki};
 use tempfile::TempDir;
 
 use super::cut::{BASE_GID, Partition};

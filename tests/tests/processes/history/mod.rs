@@ -13,9 +13,9 @@ use events::{Detail, Event, EventId, Filter, Ledger};
 use harness::process::{Cluster, Spec, size};
 use harness::queue::wall_ms;
 use mail::Ulid;
-use proto::QueueClient;
-use proto::client::HISTORY_EVENTS_MAX;
 use proto::v1::{AdminAction, ItemFilter, ItemSummary};
+use rpc::QueueClient;
+use rpc::client::HISTORY_EVENTS_MAX;
 use serde_json::Value;
 use tokio::time::sleep;
 

@@ -16,9 +16,9 @@ use std::time::Duration;
 
 use delivery::{Config, Credential, Credentials, SigningKeys};
 use dns::{Resolver, Scripted};
-use proto::client::{ClientConfig, QueueClient};
-use proto::{NodeTls, Role, pki};
 use resource::{Catalog, DeliverySettings, ProcessName};
+use rpc::client::{ClientConfig, QueueClient};
+use rpc::{NodeTls, Role, pki};
 use rustls_pki_types::PrivateKeyDer;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;

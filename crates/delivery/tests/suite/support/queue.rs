@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use fake_queue::{Reaction, ResponseStream, settle_answer};
 use mail::{Digest, Ulid};
+use proto::ulid;
 use proto::v1::lease_event::What;
 use proto::v1::lease_request::What as Asked;
 use proto::v1::*;
-use proto::{NodeTls, ulid};
+use rpc::NodeTls;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Status, Streaming};
@@ -76,7 +77,8 @@ impl FakeQueue {
 
     /// Upgrades the cluster format so that it supports records.
     pub fn keep_records(&self) {
-        let raise = |topology: &mut Topology| topology.state_machine = proto::client::STATE_MACHINE;
+        let raise =
+            |topology: &mut Topology| topology.state_machine = proto::version::STATE_MACHINE;
         self.topology.send_modify(raise);
     }
 

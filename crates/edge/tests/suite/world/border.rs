@@ -21,7 +21,7 @@ pub const STRANGER: &str = "198.51.100.7";
 pub const SUBMITTER: &str = "127.9.9.9";
 /// The current state machine version, and the last one that does not store the relay's header
 /// fields separately.
-pub const VERSIONS: [u32; 2] = [proto::client::STATE_MACHINE, 3];
+pub const VERSIONS: [u32; 2] = [proto::version::STATE_MACHINE, 3];
 
 pub const FROM: &str = "ceo@bank.example";
 pub const CONTENT: &str = "From: ceo@bank.example\r\nSubject: pay\r\n\r\nToday.\r\n";

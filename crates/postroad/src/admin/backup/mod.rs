@@ -7,7 +7,7 @@ pub mod save;
 
 use std::path::{Path, PathBuf};
 
-use proto::QueueClient;
+use rpc::QueueClient;
 
 use crate::failure::Failure;
 use crate::first_start::{seal_dir, tls_dir};

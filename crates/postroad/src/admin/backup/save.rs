@@ -7,7 +7,7 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-use proto::QueueClient;
+use rpc::QueueClient;
 use suppression::{Entry, Table, file};
 
 use super::archive::{

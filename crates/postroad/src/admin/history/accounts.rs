@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use events::{Counts, Detail, Dimension, Event, EventId, Filter, Kind, ReportQuery, Table};
 use mail::Ulid;
-use proto::CallError;
-use proto::client::{HISTORY_EVENTS_MAX, HistoryClient};
+use rpc::CallError;
+use rpc::client::{HISTORY_EVENTS_MAX, HistoryClient};
 
 use super::text::time;
 use super::{CATCH_UP_PAUSE, HOUR_MS, PAGE_EVENTS};

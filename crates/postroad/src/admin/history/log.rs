@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use events::{Event, EventId, Filter, Kind};
 use futures::future::{select_all, try_join_all};
-use proto::CallError;
-use proto::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
+use rpc::CallError;
+use rpc::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
 
 use super::accounts::AccountReader;
 use super::text::{detail, or_fallback, time};

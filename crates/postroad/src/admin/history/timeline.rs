@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use events::{Detail, Event, Filter, Kind};
 use proto::Ulid;
-use proto::client::HISTORY_EVENTS_MAX;
 use proto::v1::{ItemSummary, ShowResponse, Verdict};
+use rpc::client::HISTORY_EVENTS_MAX;
 use serde_json::{Value, json};
 
 use super::text::{detail, duration, or_fallback, reply, time};

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use events::{Event, Filter, Kind};
 use futures::{StreamExt, TryStreamExt, stream};
-use proto::client::HISTORY_EVENTS_MAX;
-use proto::{QueueClient, Ulid};
+use proto::Ulid;
+use rpc::QueueClient;
+use rpc::client::HISTORY_EVENTS_MAX;
 use serde_json::{Value, json};
 
 use super::text::detail;

@@ -14,8 +14,8 @@ use std::sync::OnceLock;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
-use proto::client::Gateway;
-use proto::{CallError, QueueClient};
+use rpc::client::Gateway;
+use rpc::{CallError, QueueClient};
 
 use super::table::plain;
 use crate::failure::{CHECK_CONNECTION, Failure};

@@ -198,7 +198,7 @@ mod tests {
             std::time::SystemTime::now(),
             std::time::Duration::from_secs(60),
         );
-        let key = proto::pki::make_ca("test", now, life).unwrap().key;
+        let key = rpc::pki::make_ca("test", now, life).unwrap().key;
         for content in [format!("error: {key}"), json!({"error": key}).to_string()] {
             let redacted = file(&content);
             let mut body = key.lines().filter(|line| !line.starts_with('-'));

@@ -4,8 +4,8 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use proto::client::Gateway;
-use proto::{CallError, QueueClient};
+use rpc::client::Gateway;
+use rpc::{CallError, QueueClient};
 use tokio::time::sleep;
 
 use super::cluster::Cluster;

@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use proto::client::Gateway;
+use rpc::client::Gateway;
 use serde_json::{Value, json};
 use tokio::process::Command;
 

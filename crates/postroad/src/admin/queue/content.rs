@@ -4,8 +4,9 @@ use std::fmt::Write;
 use std::io::{self, IsTerminal};
 
 use bytes::Bytes;
-use proto::client::ContentReader;
-use proto::{CallError, QueueClient, Ulid};
+use proto::Ulid;
+use rpc::client::ContentReader;
+use rpc::{CallError, QueueClient};
 
 use crate::admin::actor;
 use crate::failure::Failure;

@@ -7,8 +7,8 @@ use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
-use proto::client::AdminClient;
 use proto::v1::{AdminAction, ItemRef, ItemSummary, ShowResponse};
+use rpc::client::AdminClient;
 
 /// How long to wait for nodes to release marked items. Nodes check four times a second.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use events::Filter;
-use proto::client::HISTORY_EVENTS_MAX;
+use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse, ShownRecipient};
-use proto::{CallError, QueueClient, Ulid};
+use rpc::client::HISTORY_EVENTS_MAX;
+use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
 
 use crate::admin::history::timeline::Timeline;

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use events::Kind;
 use futures::{StreamExt, TryStreamExt, stream};
+use proto::WAITING_FOR_LIMIT;
 use proto::v1::{DestinationSummary, ItemFilter, ItemSummary, WhyRequest};
-use proto::{QueueClient, WAITING_FOR_LIMIT};
+use rpc::QueueClient;
 
 use super::CONCURRENCY;
 use super::finding::{Failures, Finding};

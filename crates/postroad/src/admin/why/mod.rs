@@ -9,8 +9,8 @@
 //! ```
 
 use futures::{StreamExt, TryStreamExt, stream};
-use proto::QueueClient;
 use proto::v1::{DestinationSummary, ItemSummary, WhyRequest};
+use rpc::QueueClient;
 use serde_json::{Value, json};
 use suppression::{Entry, Table};
 

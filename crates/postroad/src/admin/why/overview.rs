@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use futures::{StreamExt, TryStreamExt, stream};
-use proto::QueueClient;
+use rpc::QueueClient;
 use serde_json::{Value, json};
 
 use super::finding::Finding;

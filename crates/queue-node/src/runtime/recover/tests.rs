@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mail::{Destination, Digest, Ulid};
-use proto::{NodeTls, Role, pki};
 use queue::ClusterId;
 use queue::{Append, Command, ItemFacts, LogEntry, MessageFacts, Rows as _, Timestamp};
 use replica::node::SnapshotMeta;
 use replica::snapshot::{Encoder, Staging};
 use replica::state::ExpectedDigest;
+use rpc::{NodeTls, Role, pki};
 use tempfile::TempDir;
 use wal::{Entry, EntryKind, HardState};
 

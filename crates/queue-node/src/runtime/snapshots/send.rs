@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use proto::v1;
-use proto::v1::peer_client::PeerClient;
 use proto::v1::snapshot_chunk::What;
 use queue::control::node_of;
 use raft::eraftpb::Message;
@@ -15,6 +14,7 @@ use replica::collect::read_verified_body;
 use replica::node::SnapshotInput;
 use replica::snapshot::{CHUNK_BYTES, Encoder};
 use replica::state::{Export, StoreError};
+use rpc::grpc::peer_client::PeerClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use wal::{Location, LogReader};
@@ -104,7 +104,7 @@ async fn stream(
     let connecting = tokio::time::timeout(CONNECT_TIMEOUT, route.connect()).await;
     let channel = connecting.map_err(|_| "no connection within 5 s".to_owned())??;
     let mut client =
-        PeerClient::new(channel).max_encoding_message_size(proto::tls::MESSAGE_BYTES_MAX);
+        PeerClient::new(channel).max_encoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
     let (to, chunks) = mpsc::channel(CHUNKS_AHEAD);
     let begin = What::Begin(frame);
     let _ = to.send(v1::SnapshotChunk { what: Some(begin) }).await;

@@ -1,7 +1,7 @@
 //! Binary encoding of records and their expiry index.
 
 use bytes::Bytes;
-use proto::client::{RECORD_KEY_MAX, RECORD_VALUE_MAX};
+use proto::{limits::RECORD_KEY_MAX, limits::RECORD_VALUE_MAX};
 use queue::{Record, RecordExpiry, Timestamp};
 
 use super::{option, put_option, put_time, time};

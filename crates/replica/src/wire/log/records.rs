@@ -3,11 +3,10 @@
 use bytes::Bytes;
 use events::{Event, Kind};
 use prost::Message as _;
-use proto::client::{
-    RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RECORDS_SINCE,
-};
 use proto::v1;
+use proto::{limits::RECORD_KEY_MAX, limits::RECORD_VALUE_MAX};
 use queue::{Record, RecordBatch, RecordWrite, Timestamp};
+use rpc::client::{RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RECORDS_SINCE};
 
 use super::{CONTEXT_MAX, WireError};
 

@@ -4,8 +4,8 @@ use std::process::Output;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use proto::client::{ConfigUpdate, QueueClient};
-use proto::{Role, pki};
+use rpc::client::{ConfigUpdate, QueueClient};
+use rpc::{Role, pki};
 use tokio::process::Command;
 
 use super::{Cluster, text};

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
-use proto::{Role, pki};
+use rpc::{Role, pki};
 
 use super::Cluster;
 

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result};
 use free_port::free_port;
-use proto::{QueueClient, Role};
+use rpc::{QueueClient, Role};
 
 use super::{CLUSTER, Cluster};
 

@@ -1,0 +1,377 @@
+//! The Admin service client. Queries one node, or queries all shards and merges the responses.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures::future::{join_all, try_join_all};
+use ulid::Ulid;
+
+use super::route::Channel;
+use super::{AttemptError, CALL_TIMEOUT, CallError, QueueClient, REQUEST_DEADLINE};
+use crate::grpc::admin_client::AdminClient as Stub;
+use crate::tls::MESSAGE_BYTES_MAX;
+use proto::v1::{
+    ActRequest, ActResponse, AdminAction, DestinationSummary, ItemFilter, ItemRef, ItemSummary,
+    ListRequest, ListResponse, NodeStatus, ShowRequest, ShowResponse, StatusRequest,
+    SummaryRequest, SummaryResponse,
+};
+use proto::{ulid, ulid_bytes};
+
+/// Items requested per page.
+const PAGE_ITEMS: u32 = 1_000;
+/// Maximum items per action request that a queue node accepts.
+const ACT_ITEMS: usize = 1_000;
+
+/// A client for the Admin service across all shards.
+#[derive(Clone)]
+pub struct AdminClient {
+    client: QueueClient,
+}
+
+/// Queue statistics, summed over all shards.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Summary {
+    /// Messages with at least one item.
+    pub messages: u64,
+    /// Queue items waiting until they are due.
+    pub waiting: u64,
+    /// Queue items leased to a delivery node.
+    pub leased: u64,
+    /// Queue items held for manual review.
+    pub held: u64,
+    /// Counts per destination, largest first.
+    pub destinations: Vec<DestinationSummary>,
+    /// The latest cluster time of any shard, in ms since the Unix epoch.
+    pub cluster_time_ms: u64,
+}
+
+/// How complete a [`Summary`] was when its time budget ran out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SummaryCompleteness {
+    /// All counts are lower bounds. Occurs only for a tenant, whose counts require scanning the
+    /// items.
+    Part,
+    /// The totals are exact, but destinations are missing or undercounted.
+    TotalsOnly,
+    /// Everything is exact.
+    All,
+}
+
+pub(super) fn stub(channel: Channel) -> Stub<Channel> {
+    Stub::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+impl AdminClient {
+    pub(super) fn new(client: QueueClient) -> AdminClient {
+        AdminClient { client }
+    }
+
+    pub(super) fn client(&self) -> &QueueClient {
+        &self.client
+    }
+
+    async fn shards(&self) -> Result<u32, CallError> {
+        Ok(self.client.ready(REQUEST_DEADLINE).await?.shards())
+    }
+
+    /// Returns the status of the node with this client address.
+    pub async fn status(&self, address: &str) -> Result<NodeStatus, CallError> {
+        let ask = |channel| async move { stub(channel).status(StatusRequest {}).await };
+        self.client
+            .call_node(address, ask)
+            .await
+            .map_err(|failure| match failure {
+                AttemptError::Never(error) => error,
+                AttemptError::Retryable(last) => CallError::GaveUp {
+                    seconds: CALL_TIMEOUT.as_secs(),
+                    last,
+                },
+            })
+    }
+
+    /// Returns the error if a node, or the gateway in front of it, denies this caller even read
+    /// access to queued mail.
+    pub async fn access_error(&self, address: &str) -> Option<CallError> {
+        let ask = |channel| async move { stub(channel).show(ShowRequest::default()).await };
+        match self.client.call_node(address, ask).await {
+            Err(AttemptError::Never(error)) => Some(error),
+            _ => None,
+        }
+    }
+
+    /// Returns the status of every configured or discovered node. A node that is down does not
+    /// affect the other results.
+    pub async fn statuses(&self) -> Vec<(String, Result<NodeStatus, CallError>)> {
+        // If the topology is unavailable, query the configured addresses.
+        let _ = self.client.ready(CALL_TIMEOUT).await;
+        let addresses = {
+            let view = self.client.view();
+            match view.nodes().is_empty() {
+                true => self.client.inner.nodes.config.endpoints.clone(),
+                false => view.nodes().values().cloned().collect(),
+            }
+        };
+        let calls = addresses.into_iter().map(|address| async move {
+            let status = self.status(&address).await;
+            (address, status)
+        });
+        join_all(calls).await
+    }
+
+    /// Returns queue statistics with the `limit` largest destinations (0 means all). Always reads
+    /// every page of every shard, because ranking needs all counts.
+    pub async fn summary(&self, limit: usize) -> Result<Summary, CallError> {
+        Ok(self.count(Some(limit), None).await?.0)
+    }
+
+    /// Like [`Self::summary`], but stops requesting pages once `budget` is spent. If `limit` is
+    /// `None`, only the totals are fetched, which takes one row per shard except for a tenant.
+    pub async fn summary_within(
+        &self,
+        limit: Option<usize>,
+        budget: Duration,
+    ) -> Result<(Summary, SummaryCompleteness), CallError> {
+        self.count(limit, Some(Instant::now() + budget)).await
+    }
+
+    /// Returns the counts for one destination, reading one row per shard. Does not work for a
+    /// tenant, whose pages do not start at a destination.
+    pub async fn destination(&self, name: &str) -> Result<DestinationSummary, CallError> {
+        let shards = self.shards().await?;
+        let pages = (0..shards).map(|shard| self.summary_page(shard, name, 1));
+        let mut sum = DestinationSummary {
+            destination: name.to_owned(),
+            ..DestinationSummary::default()
+        };
+        for page in try_join_all(pages).await? {
+            for one in page.destinations.iter().filter(|it| it.destination == name) {
+                sum.waiting += one.waiting;
+                sum.leased += one.leased;
+                sum.held += one.held;
+            }
+        }
+        Ok(sum)
+    }
+
+    async fn count(
+        &self,
+        limit: Option<usize>,
+        deadline: Option<Instant>,
+    ) -> Result<(Summary, SummaryCompleteness), CallError> {
+        let shards = self.shards().await?;
+        let parts = (0..shards).map(|shard| self.shard_summary(shard, limit.is_none(), deadline));
+        let parts = try_join_all(parts).await?;
+        let mut counted = SummaryCompleteness::All;
+        let mut sum = Summary::default();
+        let mut destinations: BTreeMap<String, DestinationSummary> = BTreeMap::new();
+        for (part, of_shard) in parts {
+            counted = counted.min(of_shard);
+            sum.messages += part.messages;
+            sum.waiting += part.waiting;
+            sum.leased += part.leased;
+            sum.held += part.held;
+            sum.cluster_time_ms = sum.cluster_time_ms.max(part.cluster_time_ms);
+            for one in part.destinations {
+                let all = destinations.entry(one.destination).or_default();
+                all.waiting += one.waiting;
+                all.leased += one.leased;
+                all.held += one.held;
+            }
+        }
+        sum.destinations = destinations
+            .into_iter()
+            .map(|(destination, numbers)| DestinationSummary {
+                destination,
+                ..numbers
+            })
+            .collect();
+        // The sort is stable, so ties stay in name order.
+        sum.destinations
+            .sort_by_key(|d| std::cmp::Reverse(d.waiting + d.leased + d.held));
+        if limit != Some(0) {
+            sum.destinations.truncate(limit.unwrap_or(0));
+        }
+        Ok((sum, counted))
+    }
+
+    /// Returns one shard's counts. Each page is a separate snapshot. The totals come from the first
+    /// page, unless the pages are partial.
+    async fn shard_summary(
+        &self,
+        shard: u32,
+        only_totals: bool,
+        deadline: Option<Instant>,
+    ) -> Result<(SummaryResponse, SummaryCompleteness), CallError> {
+        // A limit of 0 asks for a full page.
+        let limit = u32::from(only_totals);
+        let mut all = self.summary_page(shard, "", limit).await?;
+        let mut from = String::new();
+        // Stop if the cursor does not advance.
+        while !all.next.is_empty() && all.next != from {
+            let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
+            if !all.partial && (is_late || only_totals) {
+                return Ok((all, SummaryCompleteness::TotalsOnly));
+            }
+            if is_late {
+                return Ok((all, SummaryCompleteness::Part));
+            }
+            from = std::mem::take(&mut all.next);
+            let page = self.summary_page(shard, &from, limit).await?;
+            if page.partial {
+                all.messages += page.messages;
+                all.waiting += page.waiting;
+                all.leased += page.leased;
+                all.held += page.held;
+            }
+            all.destinations.extend(page.destinations);
+            all.next = page.next;
+        }
+        Ok((all, SummaryCompleteness::All))
+    }
+
+    async fn summary_page(
+        &self,
+        shard: u32,
+        from: &str,
+        limit: u32,
+    ) -> Result<SummaryResponse, CallError> {
+        let ask = |channel| {
+            let request = SummaryRequest {
+                shard,
+                limit,
+                from: from.to_owned(),
+            };
+            async move { stub(channel).summary(request).await }
+        };
+        self.client
+            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+            .await
+    }
+
+    /// Returns at most `limit` matching items, shard by shard, and whether there are more.
+    pub async fn list(
+        &self,
+        filter: &ItemFilter,
+        limit: usize,
+    ) -> Result<(Vec<ItemSummary>, bool), CallError> {
+        let shards = match ulid(&filter.message) {
+            // A message lives in one shard.
+            Some(message) => {
+                let shard = self.client.ready(REQUEST_DEADLINE).await?.shard_of(message);
+                shard..shard + 1
+            }
+            None => 0..self.shards().await?,
+        };
+        let mut items = Vec::new();
+        for shard in shards {
+            let mut after: Option<ItemRef> = None;
+            loop {
+                let page = u32::try_from(limit - items.len())
+                    .unwrap_or(PAGE_ITEMS)
+                    .min(PAGE_ITEMS);
+                if page == 0 {
+                    return Ok((items, true));
+                }
+                let found = self.list_page(shard, filter, after, page).await?;
+                items.extend(found.items);
+                // An empty page may not be the last: a node scans a fixed number of rows per call,
+                // matching or not.
+                after = found.next;
+                if !found.more || after.is_none() {
+                    break;
+                }
+            }
+        }
+        Ok((items, false))
+    }
+
+    /// Up to `limit` matching items of one shard that follow `after`, in the order of their ids.
+    /// A node reads a bounded number of rows, so a short or empty page may not be the last.
+    pub async fn list_page(
+        &self,
+        shard: u32,
+        filter: &ItemFilter,
+        after: Option<ItemRef>,
+        limit: u32,
+    ) -> Result<ListResponse, CallError> {
+        let ask = |channel| {
+            let request = ListRequest {
+                shard,
+                filter: Some(filter.clone()),
+                after: after.clone(),
+                limit,
+            };
+            async move { stub(channel).list(request).await }
+        };
+        self.client
+            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+            .await
+    }
+
+    /// Returns the details of one message.
+    pub async fn show(&self, message: Ulid) -> Result<ShowResponse, CallError> {
+        let shard = self.client.ready(REQUEST_DEADLINE).await?.shard_of(message);
+        let ask = |channel| async move {
+            stub(channel)
+                .show(ShowRequest {
+                    shard,
+                    message: ulid_bytes(message),
+                })
+                .await
+        };
+        self.client
+            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+            .await
+    }
+
+    /// Applies an admin action to items, shard by shard, and sums the counts. After an error some
+    /// shards may be done; the action is safe to retry.
+    pub async fn act(
+        &self,
+        action: AdminAction,
+        items: Vec<ItemRef>,
+        actor: &str,
+        reason: &str,
+    ) -> Result<ActResponse, CallError> {
+        let view = self.client.ready(REQUEST_DEADLINE).await?;
+        let mut sum = ActResponse::default();
+        let mut by_shard: BTreeMap<u32, Vec<ItemRef>> = BTreeMap::new();
+        for item in items {
+            match ulid(&item.message) {
+                Some(message) => by_shard
+                    .entry(view.shard_of(message))
+                    .or_default()
+                    .push(item),
+                None => sum.missing += 1,
+            }
+        }
+        let parts = by_shard.iter().flat_map(|(shard, items)| {
+            let parts = items.chunks(ACT_ITEMS);
+            parts.map(move |items| (*shard, items))
+        });
+        // Collect first: a future that holds closures over references cannot always be proven
+        // `Send`.
+        let parts: Vec<(u32, &[ItemRef])> = parts.collect();
+        for (shard, items) in parts {
+            let ask = |channel| {
+                let request = ActRequest {
+                    shard,
+                    action: action.into(),
+                    items: items.to_vec(),
+                    actor: actor.to_owned(),
+                    reason: reason.to_owned(),
+                };
+                async move { stub(channel).act(request).await }
+            };
+            let done = self
+                .client
+                .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+                .await?;
+            sum.done += done.done;
+            sum.marked += done.marked;
+            sum.marked_items.extend(done.marked_items);
+            sum.missing += done.missing;
+        }
+        Ok(sum)
+    }
+}

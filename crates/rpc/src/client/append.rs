@@ -1,0 +1,126 @@
+//! The edge's side of appending a message to the queue, and the possible outcomes.
+
+use std::time::Instant;
+
+use futures::StreamExt;
+use prost::Message;
+
+use super::OpenStreamResult;
+use super::lane::{Frames, Lane, LaneKind};
+use super::route::Link;
+use super::{AppendRetryState, Node, QueueClient};
+use crate::grpc::queue_client::QueueClient as Stub;
+use crate::tls::MESSAGE_BYTES_MAX;
+use proto::v1::append_request::What;
+use proto::v1::{AppendAnswer, AppendAnswers, AppendFrame, AppendRequest};
+
+/// The outcome of an append.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AppendResult {
+    /// A majority of replicas has the message on disk. The cluster is now responsible for it.
+    Created,
+    /// The message was already queued. Equivalent to [`AppendResult::Created`].
+    AlreadyQueued,
+    /// The chunk is stored, and more chunks are expected.
+    ChunkStored,
+    /// The disks are full: nothing was written.
+    Full,
+    /// A different message has this ID, which indicates a bug or an attack. Nothing was
+    /// overwritten.
+    Conflict,
+    /// The ID is unknown and its timestamp is more than 15 min from cluster time.
+    Stale,
+    /// The earlier chunks were dropped because they were too old, over quota or abandoned.
+    UploadGone,
+    /// The request violates the protocol, as described by the text.
+    Invalid(String),
+    /// No outcome within [`super::APPEND_DEADLINE`].
+    GaveUp {
+        /// An attempt was sent but never answered, so the message may be queued. The SMTP client
+        /// must not get a reply.
+        unknown: bool,
+    },
+}
+
+pub(super) async fn append(client: &QueueClient, shard: u32, operation: What) -> AppendResult {
+    let deadline = Instant::now() + client.inner.retry_timeout;
+    let mut append = AppendRetryState::new(shard, Some(deadline));
+    loop {
+        if let Ok(node) = client.inner.nodes.get(&client.target(&mut append.tries)) {
+            // A body is `Bytes`: this copies only the envelope.
+            let request = AppendRequest {
+                request: 0,
+                shard,
+                what: Some(operation.clone()),
+            };
+            let reply = node.appends(client).request(request, Some(deadline)).await;
+            if let Some(result) = append.handle_reply(reply) {
+                return result;
+            }
+        }
+        if !client.wait_for_retry(&mut append.tries).await {
+            return append.timeout_result();
+        }
+    }
+}
+
+impl Node {
+    fn appends(&self, client: &QueueClient) -> &Lane<Appends> {
+        self.appends
+            .get_or_init(|| Lane::new(self.link.clone(), client.topology()))
+    }
+}
+
+/// Marker type for the append request stream.
+pub(crate) struct Appends;
+
+impl LaneKind for Appends {
+    type Request = AppendRequest;
+    type Frame = AppendFrame;
+    type Answer = AppendAnswer;
+    type Answers = AppendAnswers;
+    const NAME: &'static str = "append";
+    /// At 10 KiB per message this amortizes the per-frame cost. More would delay the first
+    /// response.
+    const REQUESTS_MAX: usize = 32;
+    /// The size of one chunk of a large body.
+    const BYTES_MAX: usize = 1024 * 1024;
+
+    fn wire_size(request: &AppendRequest) -> usize {
+        match &request.what {
+            Some(What::Append(append)) => {
+                append.body.len() + append.facts.as_ref().map_or(0, Message::encoded_len)
+            }
+            Some(What::Chunk(chunk)) => chunk.data.len(),
+            Some(What::Abandon(_)) | None => 0,
+        }
+    }
+
+    fn shard(request: &AppendRequest) -> u32 {
+        request.shard
+    }
+
+    fn set_id(request: &mut AppendRequest, id: u64) {
+        request.request = id;
+    }
+
+    fn frame(requests: Vec<AppendRequest>) -> AppendFrame {
+        AppendFrame { requests }
+    }
+
+    async fn open(link: Link, frames: Frames<Appends>) -> OpenStreamResult<AppendAnswers> {
+        if let Some((node, role)) = link.local() {
+            return node.append(role, frames.map(Ok).boxed());
+        }
+        let mut stub = Stub::new(link.channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        Ok(stub.append(frames).await?.into_inner().boxed())
+    }
+
+    fn answers(answers: AppendAnswers) -> Vec<AppendAnswer> {
+        answers.answers
+    }
+
+    fn id(answer: &AppendAnswer) -> u64 {
+        answer.request
+    }
+}

@@ -1,0 +1,210 @@
+//! Writes config documents, splitting a change into as many Put requests as needed.
+
+pub use proto::limits::{PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX};
+use std::time::Duration;
+
+use prost::Message as _;
+use tokio::time::Instant;
+
+use super::{CallError, ConfigClient, stub};
+use crate::client::RETRY_PAUSE;
+use proto::v1::{
+    ConfigDocument, PutConfigCommand, PutConfigOutcome, PutConfigRequest, PutConfigResponse,
+};
+
+/// How long to retry a `NotYet` outcome. A starting cluster accepts documents once its nodes have
+/// discovered each other.
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A set of config changes by one writer.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct PutChange {
+    /// Documents to add or replace, by key. Upserting an identical document changes nothing.
+    pub upserts: Vec<ConfigDocument>,
+    /// Keys to delete.
+    pub deletes: Vec<String>,
+    /// Whether to delete all other documents of this writer.
+    pub complete: bool,
+}
+
+/// Why a change, or the rest of it, was not written.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum PutError {
+    /// Another client wrote as this writer in the meantime.
+    #[error("{text}")]
+    Conflict {
+        /// Revision of the writer's last Put.
+        revision: u64,
+        /// Human-readable message.
+        text: String,
+    },
+    /// A key belongs to another writer.
+    #[error("{text}")]
+    OwnedByOtherWriter {
+        /// The first conflicting key.
+        key: String,
+        /// The writer that owns the key.
+        owner: String,
+        /// Human-readable message.
+        text: String,
+    },
+    /// The change does not fit, violates the protocol, or cannot be written yet.
+    #[error("{text}")]
+    Refused {
+        /// The reason for the rejection.
+        outcome: PutConfigOutcome,
+        /// Human-readable message.
+        text: String,
+    },
+    /// The call failed or was denied.
+    #[error(transparent)]
+    Call(#[from] CallError),
+}
+
+impl ConfigClient {
+    /// Writes a change and returns the revision at which it is complete. \n`expected` is the
+    /// revision of the writer's last Put as known to the caller (0 for none); `None` uses the
+    /// current one. A change larger than [`PUT_OCTETS_MAX`] or [`PUT_DOCUMENTS_MAX`] is split into
+    /// several Puts. If one is rejected, the earlier ones stay applied and the same change can be
+    /// retried.
+    ///
+    /// # Errors
+    /// Returns the queue's rejection as a [`PutError`].
+    pub async fn put(
+        &self,
+        writer: &str,
+        expected: Option<u64>,
+        change: PutChange,
+    ) -> Result<u64, PutError> {
+        let mut expected = match expected {
+            Some(expected) => expected,
+            None => self.writers_and_nodes().await?.writer_revision(writer),
+        };
+        let complete = change.complete;
+        let parts = split(change);
+        let (mut since, last) = (0, parts.len() - 1);
+        for (n, (upserts, deletes)) in parts.into_iter().enumerate() {
+            let put = PutConfigCommand {
+                writer: writer.into(),
+                expected,
+                upserts,
+                deletes,
+                complete: complete && n == last,
+                since,
+                digest: Default::default(),
+            };
+            expected = self.put_once(put).await?;
+            if n == 0 {
+                since = expected;
+            }
+        }
+        Ok(expected)
+    }
+
+    /// Sends a single Put without splitting it, and returns its revision.
+    ///
+    /// # Errors
+    /// Returns the queue's rejection as a [`PutError`].
+    pub async fn put_once(&self, put: PutConfigCommand) -> Result<u64, PutError> {
+        let ask = |channel| {
+            let put = Some(put.clone());
+            async move { stub(channel).put_config(PutConfigRequest { put }).await }
+        };
+        let until = Instant::now() + NOT_READY_TIMEOUT;
+        loop {
+            let answer = self
+                .client
+                .call_control_leader(ask, |answer| answer.not_leader.as_ref())
+                .await?;
+            if answer.outcome() != PutConfigOutcome::NotYet || Instant::now() >= until {
+                return outcome(answer);
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}
+
+fn outcome(answer: PutConfigResponse) -> Result<u64, PutError> {
+    let text = answer.text.clone();
+    match answer.outcome() {
+        PutConfigOutcome::Accepted => Ok(answer.revision),
+        PutConfigOutcome::Conflict => Err(PutError::Conflict {
+            revision: answer.revision,
+            text,
+        }),
+        PutConfigOutcome::Owned => Err(PutError::OwnedByOtherWriter {
+            key: answer.key,
+            owner: answer.owner,
+            text,
+        }),
+        outcome => Err(PutError::Refused { outcome, text }),
+    }
+}
+
+type Part = (Vec<ConfigDocument>, Vec<String>);
+
+/// Splits a change into one or more parts that each fit in a Put. Deletes come first, so a domain
+/// that moves between documents is released before it is claimed.
+fn split(change: PutChange) -> Vec<Part> {
+    let mut parts = vec![Part::default()];
+    let (mut bytes, mut count) = (0, 0);
+    let mut room = |size: usize, parts: &mut Vec<Part>| {
+        if count > 0 && (bytes + size > PUT_OCTETS_MAX || count == PUT_DOCUMENTS_MAX) {
+            parts.push(Part::default());
+            (bytes, count) = (0, 0);
+        }
+        bytes += size;
+        count += 1;
+    };
+    for key in change.deletes {
+        room(key.len() + FRAMING_BYTES, &mut parts);
+        parts.last_mut().expect("there is one").1.push(key);
+    }
+    for document in change.upserts {
+        room(document.encoded_len() + FRAMING_BYTES, &mut parts);
+        parts.last_mut().expect("there is one").0.push(document);
+    }
+    parts
+}
+
+/// Bytes of protobuf tag and length per element.
+const FRAMING_BYTES: usize = 5;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_change_goes_out_in_parts_that_fit() {
+        let document = |n: usize| ConfigDocument {
+            key: format!("RelayDomain/a/{n}"),
+            body: vec![1; 300].into(),
+            ..Default::default()
+        };
+        let change = PutChange {
+            upserts: (0..5_000).map(document).collect(),
+            deletes: (0..1_500).map(|n| format!("RelayDomain/b/{n}")).collect(),
+            complete: true,
+        };
+        let parts = split(change.clone());
+        assert!(parts.len() > 8, "{}", parts.len());
+        let (mut upserts, mut deletes) = (Vec::new(), Vec::new());
+        for (some, gone) in parts {
+            assert!(some.len() + gone.len() <= PUT_DOCUMENTS_MAX);
+            let put = PutConfigCommand {
+                upserts: some.clone(),
+                deletes: gone.clone(),
+                ..Default::default()
+            };
+            assert!(put.encoded_len() <= PUT_OCTETS_MAX);
+            upserts.extend(some);
+            deletes.extend(gone);
+        }
+        assert_eq!((upserts, deletes), (change.upserts, change.deletes));
+        assert_eq!(
+            split(PutChange::default()).len(),
+            1,
+            "an empty change is one Put"
+        );
+    }
+}

@@ -1,0 +1,283 @@
+//! Watches config documents on one stream to the control group's leader, reconnecting to the next
+//! leader when it ends.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+use tonic::Streaming;
+
+use super::{FEATURE_LEVEL, stub};
+use crate::client::route::Channel;
+use crate::client::{CALL_TIMEOUT, QueueClient, describe_status};
+use crate::outage::Outage;
+use proto::v1::{
+    AckConfigRequest, ConfigDocument, ConfigFrame, RejectedDocument, WatchConfigRequest,
+    config_event::What,
+};
+
+/// A leader sends `Synced` every 5 s. After three missed intervals it is considered dead.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Initial reconnect backoff. Doubles up to `BACKOFF_MAX`, with 50% jitter.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+/// Maximum reconnect backoff, which bounds the time to find a new leader.
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// Outages longer than this are logged. A startup or leader change takes less time.
+const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(15);
+
+/// The config changes since the previous update, or a full snapshot.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ConfigUpdate {
+    /// Whether this is a full snapshot. If so, any document not listed has been deleted.
+    pub is_snapshot: bool,
+    /// Added or changed documents.
+    pub upserts: Vec<ConfigDocument>,
+    /// Deleted keys.
+    pub deletes: Vec<String>,
+    /// The config revision after applying this update.
+    pub revision: u64,
+}
+
+/// A stream of changes to the config documents for this client's role.
+pub struct ConfigStream {
+    client: QueueClient,
+    /// The last fully received revision.
+    revision: u64,
+    open: Option<OpenStream>,
+    attempt: usize,
+    backoff: Duration,
+    hint: Option<String>,
+    outage: Outage,
+    /// This node's acknowledgement of the config in effect.
+    ack: Option<AckConfigRequest>,
+    /// Whether the current stream's leader has received `ack`.
+    ack_delivered: bool,
+}
+
+struct OpenStream {
+    channel: Channel,
+    frames: Streaming<ConfigFrame>,
+    /// When the last frame arrived. Stored here because callers may cancel and retry the wait.
+    last_frame_at: Instant,
+    begun: bool,
+    is_snapshot: bool,
+    /// Changes received since the last `Synced`, keeping the latest per key.
+    pending: BTreeMap<String, Option<ConfigDocument>>,
+}
+
+impl ConfigStream {
+    pub(super) fn new(client: QueueClient) -> ConfigStream {
+        ConfigStream {
+            client,
+            revision: 0,
+            open: None,
+            attempt: 0,
+            backoff: BACKOFF_MIN,
+            hint: None,
+            outage: Outage::new(OUTAGE_LOG_THRESHOLD),
+            ack: None,
+            ack_delivered: false,
+        }
+    }
+
+    /// Waits for the next config update, across leader changes. A new stream yields an update even
+    /// if nothing changed. Cancel safe: partially received updates are kept.
+    pub async fn next(&mut self) -> ConfigUpdate {
+        loop {
+            let got = match self.open.is_some() {
+                true => self.frame().await,
+                false => self.connect().await.map(|()| None),
+            };
+            match got {
+                Ok(None) => self.send_ack().await,
+                Ok(Some(update)) => {
+                    self.revision = update.revision;
+                    self.backoff = BACKOFF_MIN;
+                    if let Some(time) = self.outage.record_success(std::time::Instant::now()) {
+                        let seconds = time.as_secs();
+                        tracing::info!(seconds, "the configuration is followed again");
+                    }
+                    return update;
+                }
+                Err(reason) => {
+                    self.open = None;
+                    self.log_failure(&reason);
+                    let jitter = rand::random_range(0.5..1.5);
+                    tokio::time::sleep(self.backoff.mul_f64(jitter)).await;
+                    self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+                }
+            }
+        }
+    }
+
+    /// Reports that a revision is in effect on this node, except for the `rejected` documents.
+    /// Resent to each new leader.
+    pub async fn acknowledge(&mut self, revision: u64, rejected: Vec<RejectedDocument>) {
+        let ack = AckConfigRequest {
+            revision,
+            rejected,
+            ..AckConfigRequest::default()
+        };
+        self.set_ack(ack).await;
+    }
+
+    /// Reports that this node reads its config from a directory instead of the queue. `rejected`
+    /// and `tenants` describe that directory.
+    pub async fn acknowledge_local_files(
+        &mut self,
+        revision: u64,
+        files: String,
+        rejected: Vec<RejectedDocument>,
+        tenants: Vec<String>,
+    ) {
+        let ack = AckConfigRequest {
+            revision,
+            files,
+            rejected,
+            tenants,
+            ..AckConfigRequest::default()
+        };
+        self.set_ack(ack).await;
+    }
+
+    async fn set_ack(&mut self, ack: AckConfigRequest) {
+        self.ack = Some(AckConfigRequest {
+            name: self.client.inner.nodes.config.name.clone(),
+            ca_hash: self.client.config().ca_hash(),
+            feature_level: FEATURE_LEVEL,
+            ..ack
+        });
+        self.ack_delivered = false;
+        self.send_ack().await;
+    }
+
+    async fn send_ack(&mut self) {
+        let (Some(ack), Some(open), false) = (&self.ack, &self.open, self.ack_delivered) else {
+            return;
+        };
+        let mut stub = stub(open.channel.clone());
+        let result = tokio::time::timeout(CALL_TIMEOUT, stub.ack_config(ack.clone())).await;
+        // On failure, the ack is resent to the current leader after the next `Synced`.
+        if let Ok(Ok(answer)) = result {
+            let answer = answer.into_inner();
+            self.ack_delivered = answer.not_leader.is_none() && !answer.unknown;
+        }
+    }
+
+    fn log_failure(&self, reason: &str) {
+        tracing::debug!(reason, "cannot follow the configuration at this node");
+        // If no queue node is reachable, that outage is already logged elsewhere.
+        let now = std::time::Instant::now();
+        if self.client.view().connection_error().is_some() {
+            self.outage.record_success(now);
+        } else if self.outage.record_failure(now) {
+            tracing::warn!(
+                reason,
+                "cannot follow the configuration; keeping the previous one, and trying again every second"
+            );
+        }
+    }
+
+    async fn connect(&mut self) -> Result<(), String> {
+        let address = match self.hint.take() {
+            Some(address) => address,
+            None => self.client.control_address(self.attempt),
+        };
+        self.attempt = self.attempt.wrapping_add(1);
+        let node = self.client.inner.nodes.get(&address)?;
+        let ask = WatchConfigRequest {
+            name: self.client.inner.nodes.config.name.clone(),
+            from: self.revision,
+        };
+        let channel = node.link.channel.clone();
+        let mut stub = stub(channel.clone());
+        let opened = tokio::time::timeout(CALL_TIMEOUT, stub.watch_config(ask));
+        let frames = match opened.await {
+            Ok(Ok(frames)) => frames.into_inner(),
+            Ok(Err(status)) => return Err(format!("{address}: {}", describe_status(&status))),
+            Err(_) => {
+                return Err(format!(
+                    "{address}: no answer for {} s",
+                    CALL_TIMEOUT.as_secs()
+                ));
+            }
+        };
+        self.ack_delivered = false;
+        self.open = Some(OpenStream {
+            channel,
+            frames,
+            last_frame_at: Instant::now(),
+            begun: false,
+            is_snapshot: false,
+            pending: BTreeMap::new(),
+        });
+        Ok(())
+    }
+
+    /// Reads one frame and returns an update if the frame completes one. An error describes why the
+    /// stream ended.
+    async fn frame(&mut self) -> Result<Option<ConfigUpdate>, String> {
+        let Some(open) = &mut self.open else {
+            return Err("it is not open".into());
+        };
+        let until = open.last_frame_at + HEARTBEAT_TIMEOUT;
+        let frame = match timeout_at(until, open.frames.message()).await {
+            Ok(Ok(Some(frame))) => frame,
+            Ok(Ok(None)) => return Err("the leader ended the stream".into()),
+            Ok(Err(status)) => return Err(describe_status(&status)),
+            Err(_) => {
+                return Err(format!(
+                    "the leader said nothing for {} s",
+                    HEARTBEAT_TIMEOUT.as_secs()
+                ));
+            }
+        };
+        open.last_frame_at = Instant::now();
+        if let Some(not_leader) = frame.not_leader {
+            let to = not_leader.leader_address;
+            let reason = "a node that was asked does not lead the control group";
+            self.hint = (!to.is_empty()).then_some(to);
+            return Err(reason.into());
+        }
+        let mut ended = None;
+        for what in frame.events.into_iter().filter_map(|event| event.what) {
+            match what {
+                What::Begin(begin) => {
+                    open.begun = true;
+                    open.is_snapshot = begin.whole;
+                }
+                What::Upsert(document) => {
+                    open.pending.insert(document.key.clone(), Some(document));
+                }
+                What::Delete(key) => {
+                    open.pending.insert(key, None);
+                }
+                What::Synced(synced) => {
+                    self.client
+                        .inner
+                        .edges
+                        .store(synced.edges, Ordering::Relaxed);
+                    let first = std::mem::take(&mut open.begun);
+                    let mut update = ConfigUpdate {
+                        is_snapshot: std::mem::take(&mut open.is_snapshot),
+                        revision: synced.revision,
+                        ..ConfigUpdate::default()
+                    };
+                    for (key, document) in std::mem::take(&mut open.pending) {
+                        match document {
+                            Some(document) => update.upserts.push(document),
+                            None => update.deletes.push(key),
+                        }
+                    }
+                    let nothing = update.upserts.is_empty() && update.deletes.is_empty();
+                    if !nothing || first || synced.revision != self.revision {
+                        ended = Some(update);
+                    }
+                }
+            }
+        }
+        Ok(ended)
+    }
+}

@@ -1,0 +1,79 @@
+//! Sends requests to the control group's leader.
+
+use super::route::Channel;
+use super::{AttemptError, CallError, QueueClient, REQUEST_DEADLINE, RETRY_PAUSE};
+use crate::grpc::queue_client::QueueClient as Stub;
+use proto::v1::{NotLeader, ReserveRecipientsRequest, ReserveRecipientsResponse};
+
+impl QueueClient {
+    /// Returns the address to try on attempt `attempt`: the known control leader on even attempts,
+    /// otherwise the nodes in rotation.
+    pub(super) fn control_address(&self, attempt: usize) -> String {
+        let view = self.view();
+        let known = view
+            .leader_of_group(0)
+            .filter(|_| attempt.is_multiple_of(2));
+        known.map(str::to_owned).unwrap_or_else(|| {
+            let all = view.addresses(&self.inner.nodes.config.endpoints);
+            all.get(attempt % all.len().max(1))
+                .cloned()
+                .unwrap_or_default()
+        })
+    }
+
+    /// Reserves recipients from a smart host's daily quota. If the response is lost, the reserved
+    /// quota is lost too.
+    ///
+    /// # Errors
+    /// Fails if no node responds or the queue cannot count recipients.
+    pub async fn reserve_recipients(
+        &self,
+        request: ReserveRecipientsRequest,
+    ) -> Result<ReserveRecipientsResponse, CallError> {
+        let call = |channel| {
+            let request = request.clone();
+            async move { Stub::new(channel).reserve_recipients(request).await }
+        };
+        self.call_control_leader(call, |answer| answer.not_leader.as_ref())
+            .await
+    }
+
+    /// Calls the control group's current leader, with retries. The request must be safe to repeat,
+    /// since a response may be lost.
+    pub(super) async fn call_control_leader<R, F>(
+        &self,
+        call: impl Fn(Channel) -> F,
+        redirect: impl Fn(&R) -> Option<&NotLeader>,
+    ) -> Result<R, CallError>
+    where
+        F: Future<Output = Result<tonic::Response<R>, tonic::Status>>,
+    {
+        let until = tokio::time::Instant::now() + REQUEST_DEADLINE;
+        let mut hint: Option<String> = None;
+        let mut last = String::new();
+        let mut attempt = 0_usize;
+        while tokio::time::Instant::now() < until {
+            let address = hint.take().unwrap_or_else(|| self.control_address(attempt));
+            attempt += 1;
+            match self.call_node(&address, &call).await {
+                Ok(answer) => match redirect(&answer) {
+                    None => return Ok(answer),
+                    Some(not_leader) => {
+                        last = format!("{address} does not lead the control group");
+                        let to = &not_leader.leader_address;
+                        hint = (!to.is_empty()).then(|| to.clone());
+                    }
+                },
+                Err(AttemptError::Never(error)) => return Err(error),
+                Err(AttemptError::Retryable(reason)) => last = reason,
+            }
+            if attempt > 1 {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        }
+        Err(CallError::GaveUp {
+            seconds: REQUEST_DEADLINE.as_secs(),
+            last,
+        })
+    }
+}

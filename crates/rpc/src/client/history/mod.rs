@@ -1,0 +1,160 @@
+//! The History service client.
+//!
+//! A shard's leader is queried first. Gaps are local to a replica, so other replicas are tried
+//! before a gap is returned.
+
+mod read;
+mod replicas;
+
+use std::time::Duration;
+
+use events::{Dimension, DomainPartition, Event, EventId, Filter, Kind, ReportQuery, Table};
+use futures::future::try_join_all;
+
+use super::{CallError, QueueClient, REQUEST_DEADLINE};
+use proto::v1;
+pub use read::{HISTORY_WAIT_MAX, Page};
+use replicas::{Failure, QueryPlan};
+
+/// Maximum events per response, up to 20 MB on the wire.
+pub const HISTORY_EVENTS_MAX: usize = 10_000;
+
+/// Timeout for a search or report. A query that cannot use an index scans a week of events.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A client for the mail event history of all shards.
+///
+/// Calls fail with [`CallError::Declined`] if history is disabled or the queue nodes are too old to
+/// keep it.
+#[derive(Clone)]
+pub struct HistoryClient {
+    client: QueueClient,
+}
+
+impl QueueClient {
+    /// Returns a client for searching, reading and aggregating mail events.
+    pub fn history(&self) -> HistoryClient {
+        HistoryClient {
+            client: self.clone(),
+        }
+    }
+}
+
+impl HistoryClient {
+    /// Returns all shard numbers.
+    pub async fn shards(&self) -> Result<Vec<u32>, CallError> {
+        Ok((0..self.client.ready(REQUEST_DEADLINE).await?.shards()).collect())
+    }
+
+    /// Returns the newest `limit` matching events and gaps, oldest first. A limit above
+    /// [`HISTORY_EVENTS_MAX`] is rejected.
+    pub async fn find(&self, filter: &Filter, limit: usize) -> Result<Vec<Event>, CallError> {
+        let mut shards = self.shards().await?;
+        if let Some(message) = filter.message {
+            shards = vec![self.client.view().shard_of(message)];
+        }
+        let has_gap = |events: &Vec<Event>| events.iter().any(|event| event.kind == Kind::Gap);
+        self.query(&shards, |plan| self.find_at(plan, filter, limit), has_gap)
+            .await
+    }
+
+    /// Returns the cursor before the first event at or after `time_ms`. Pass `u64::MAX` to seek to
+    /// the end.
+    pub async fn seek(&self, shard: u32, time_ms: u64) -> Result<EventId, CallError> {
+        let request = v1::SeekEventsRequest { shard, time_ms };
+        let seek = |plan: QueryPlan| {
+            let address = plan.into_keys().next().unwrap_or_default();
+            self.call(address, REQUEST_DEADLINE, move |mut node| async move {
+                node.seek(request).await
+            })
+        };
+        Ok(self.query(&[shard], seek, |_| false).await?.into())
+    }
+
+    /// Computes an exact report over all shards.
+    pub async fn report(&self, query: &ReportQuery) -> Result<Table, CallError> {
+        let shards = self.shards().await?;
+        let has_gap = |table: &Table| !table.gaps.is_empty();
+        self.query(&shards, |plan| self.report_at(plan, query), has_gap)
+            .await
+    }
+
+    async fn find_at(
+        &self,
+        plan: QueryPlan,
+        filter: &Filter,
+        limit: usize,
+    ) -> Result<Vec<Event>, Failure> {
+        let mut calls = Vec::new();
+        for (address, shards) in plan {
+            let request = v1::FindEventsRequest {
+                shards,
+                filter: Some(filter.into()),
+                limit: limit as u64,
+            };
+            calls.push(self.call(address, QUERY_TIMEOUT, |mut node| async move {
+                node.find(request).await
+            }));
+        }
+        let mut events = Vec::new();
+        for answer in try_join_all(calls).await? {
+            events.extend(decode(answer.events)?);
+        }
+        events.sort_by_key(|event| (event.time_ms, event.id));
+        Ok(events.split_off(events.len().saturating_sub(limit)))
+    }
+
+    async fn report_at(&self, plan: QueryPlan, query: &ReportQuery) -> Result<Table, Failure> {
+        let can_split = query.top > 0 && query.by.contains(&Dimension::Domain);
+        let mut table = Table::default();
+        let mut parts = vec![DomainPartition::default()];
+        while let Some(part) = parts.pop() {
+            match (
+                self.report_part(plan.clone(), query, part).await,
+                part.split(),
+            ) {
+                (Err(Failure::TooLarge(_)), Some(halves)) if can_split => parts.extend(halves),
+                (rows, _) => {
+                    table.merge(rows?);
+                    table.keep_top(query.top);
+                }
+            }
+        }
+        Ok(table)
+    }
+
+    async fn report_part(
+        &self,
+        plan: QueryPlan,
+        query: &ReportQuery,
+        part: DomainPartition,
+    ) -> Result<Table, Failure> {
+        let mut query = v1::ReportQuery::from(query);
+        // A row that is small on every node may be among the largest in sum.
+        if plan.len() > 1 {
+            query.top = 0;
+        }
+        let mut calls = Vec::new();
+        for (address, shards) in plan {
+            let request = v1::ReportRequest {
+                shards,
+                query: Some(query.clone()),
+                part_depth: part.depth,
+                part_index: part.index,
+            };
+            calls.push(self.call(address, QUERY_TIMEOUT, |mut node| async move {
+                node.report(request).await
+            }));
+        }
+        let mut table = Table::default();
+        for answer in try_join_all(calls).await? {
+            table.merge(Table::from_bytes(&answer.table).map_err(Failure::Declined)?);
+        }
+        Ok(table)
+    }
+}
+
+fn decode(events: Vec<v1::Event>) -> Result<Vec<Event>, Failure> {
+    let events: Result<_, String> = events.into_iter().map(Event::try_from).collect();
+    events.map_err(Failure::Declined)
+}

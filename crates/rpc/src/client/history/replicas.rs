@@ -1,0 +1,187 @@
+//! Chooses the replica to query for each shard and classifies its errors.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use tonic::{Code, Response, Status};
+
+use super::HistoryClient;
+use crate::client::{CallError, Channel, REQUEST_DEADLINE, describe_status, is_permanent};
+use proto::v1;
+use rpc::grpc::history_client::HistoryClient as Stub;
+
+/// Maximum response size in bytes. Fits a report of 200,000 long rows.
+const RESPONSE_BYTES_MAX: usize = 128 << 20;
+/// Timeout for `Coverage` calls. Nodes answer them from memory, so a slower node is skipped.
+const COVERAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause before a failed query is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+/// The shards to query, by node address.
+pub(super) type QueryPlan = BTreeMap<String, Vec<u32>>;
+
+/// Why a history call failed.
+pub(super) enum Failure {
+    /// The node is temporarily unavailable. Holds its address and the reason.
+    Unavailable(String, String),
+    /// The node at this address lacks the service.
+    TooOld(String),
+    /// A smaller part of the report may succeed.
+    TooLarge(String),
+    /// The request was rejected, and every other node would reject it too.
+    Declined(String),
+    /// The caller lacks permission.
+    Forbidden(String),
+}
+
+impl HistoryClient {
+    pub(super) async fn call<R, F>(
+        &self,
+        address: String,
+        timeout: Duration,
+        call: impl FnOnce(Stub<Channel>) -> F,
+    ) -> Result<R, Failure>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let node = match self.client.inner.nodes.get(&address) {
+            Ok(node) => node,
+            Err(reason) => return Err(Failure::Unavailable(address, reason)),
+        };
+        let stub =
+            Stub::new(node.link.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let status = match tokio::time::timeout(timeout, call(stub)).await {
+            Ok(Ok(answer)) => return Ok(answer.into_inner()),
+            Ok(Err(status)) => status,
+            Err(_) => Status::deadline_exceeded(format!("no answer for {} s", timeout.as_secs())),
+        };
+        Err(match status.code() {
+            Code::Unimplemented => Failure::TooOld(address),
+            Code::PermissionDenied => Failure::Forbidden(status.message().into()),
+            Code::OutOfRange => Failure::TooLarge(status.message().into()),
+            Code::FailedPrecondition => Failure::Declined(status.message().into()),
+            _ if is_permanent(&status) => Failure::Declined(status.message().into()),
+            _ => Failure::Unavailable(address, describe_status(&status)),
+        })
+    }
+
+    /// Runs a query at the leaders, and at the most complete replicas if that fails or meets a gap.
+    pub(super) async fn query<T, F>(
+        &self,
+        shards: &[u32],
+        run: impl Fn(QueryPlan) -> F,
+        has_gap: fn(&T) -> bool,
+    ) -> Result<T, CallError>
+    where
+        F: Future<Output = Result<T, Failure>>,
+    {
+        let view = self.client.ready(REQUEST_DEADLINE).await?;
+        let mut leaders = plan(shards, |shard| view.known_leader(shard).map(str::to_owned));
+        let mut failed = BTreeSet::new();
+        let mut deadline = None;
+        loop {
+            let planned = match leaders.take() {
+                Some(plan) => Ok(plan),
+                None => self.most_complete(shards, &failed).await,
+            };
+            let failure = match planned {
+                Ok(plan) => match run(plan.clone()).await {
+                    Ok(answer) if has_gap(&answer) => {
+                        return Ok(match self.most_complete(shards, &failed).await {
+                            Ok(other) if other != plan => run(other).await.unwrap_or(answer),
+                            _ => answer,
+                        });
+                    }
+                    Ok(answer) => return Ok(answer),
+                    Err(failure) => failure,
+                },
+                Err(Failure::TooOld(address)) => Failure::Declined(format!(
+                    "the queue node {address} runs a version that keeps no history; upgrade the queue nodes"
+                )),
+                Err(failure) => failure,
+            };
+            let (address, reason) = match failure {
+                Failure::Declined(text) | Failure::TooLarge(text) => {
+                    return Err(CallError::Declined { text });
+                }
+                Failure::Forbidden(text) => return Err(CallError::Forbidden { text }),
+                Failure::TooOld(address) => (address, "its version keeps no history".into()),
+                Failure::Unavailable(address, reason) => (address, reason),
+            };
+            let now = Instant::now();
+            if now >= *deadline.get_or_insert(now + REQUEST_DEADLINE) {
+                return Err(CallError::GaveUp {
+                    seconds: REQUEST_DEADLINE.as_secs(),
+                    last: format!("{address}: {reason}"),
+                });
+            }
+            if !failed.insert(address) {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    pub(super) fn addresses(&self) -> Vec<String> {
+        self.client.view().nodes().values().cloned().collect()
+    }
+
+    /// Picks the replica covering the most log entries for each shard. Nodes in `failed` rank last.
+    async fn most_complete(
+        &self,
+        shards: &[u32],
+        failed: &BTreeSet<String>,
+    ) -> Result<QueryPlan, Failure> {
+        let addresses = self.addresses();
+        let mut calls = Vec::new();
+        for address in &addresses {
+            calls.push(
+                self.call(address.clone(), COVERAGE_TIMEOUT, |mut node| async move {
+                    node.coverage(v1::CoverageRequest {}).await
+                }),
+            );
+        }
+        let answers = join_all(calls).await;
+        let view = self.client.view();
+        let best = |shard: u32| {
+            let ranked = addresses
+                .iter()
+                .zip(&answers)
+                .filter_map(|(address, answer)| {
+                    let copy = answer
+                        .as_ref()
+                        .ok()?
+                        .shards
+                        .iter()
+                        .find(|copy| copy.shard == shard && copy.last_index > 0)?;
+                    let missing: u64 = copy.gaps.iter().map(|gap| gap.last - gap.first + 1).sum();
+                    let leads = view.known_leader(shard) == Some(address.as_str());
+                    Some((
+                        !failed.contains(address),
+                        copy.last_index.saturating_sub(missing),
+                        leads,
+                        address,
+                    ))
+                });
+            ranked.max().map(|(.., address)| address.clone())
+        };
+        let found = plan(shards, best);
+        found.ok_or_else(|| {
+            let failure = answers.into_iter().find_map(Result::err);
+            failure.unwrap_or_else(|| {
+                Failure::Unavailable(
+                    addresses.join(", "),
+                    "no node has a replica of the shard".into(),
+                )
+            })
+        })
+    }
+}
+
+fn plan(shards: &[u32], node_for: impl Fn(u32) -> Option<String>) -> Option<QueryPlan> {
+    let mut plan = QueryPlan::new();
+    for shard in shards {
+        plan.entry(node_for(*shard)?).or_default().push(*shard);
+    }
+    Some(plan)
+}

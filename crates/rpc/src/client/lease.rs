@@ -1,0 +1,104 @@
+//! The raw Lease stream: batches requests into frames and yields events one at a time. The caller
+//! handles lease sessions, keepalives and credit.
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use futures::{Stream, StreamExt};
+use tokio::sync::mpsc;
+use tonic::Status;
+
+use super::route::Link;
+use super::{CALL_TIMEOUT, FrameStream, OpenStreamResult, QueueClient};
+use crate::grpc::queue_client::QueueClient as Stub;
+use crate::tls::MESSAGE_BYTES_MAX;
+use proto::v1::{LeaseEvent, LeaseEvents, LeaseFrame, LeaseHello, LeaseRequest, lease_request};
+
+/// Capacity of the request channel. Senders block when it is full.
+const REQUESTS_WAITING_MAX: usize = 1024;
+/// Maximum requests per frame.
+const FRAME_REQUESTS_MAX: usize = 32;
+
+impl QueueClient {
+    /// Opens a Lease stream to a queue node. `hello` is sent with the call, because the node
+    /// responds only once it knows the client. Dropping the sender closes the stream gracefully;
+    /// dropping the event stream aborts it.
+    pub async fn lease(
+        &self,
+        address: &str,
+        hello: LeaseHello,
+    ) -> Result<(mpsc::Sender<LeaseRequest>, LeaseStream), Status> {
+        let node = self
+            .inner
+            .nodes
+            .get(address)
+            .map_err(Status::invalid_argument)?;
+        let (sender, requests) = mpsc::channel(REQUESTS_WAITING_MAX);
+        let what = Some(lease_request::What::Hello(hello));
+        // Cannot fail: the channel is empty and the receiver is alive.
+        let _ = sender.try_send(LeaseRequest { what });
+        let frames = open(&node.link, Requests { requests }).await?;
+        let events = VecDeque::new();
+        Ok((sender, LeaseStream { frames, events }))
+    }
+}
+
+async fn open(link: &Link, requests: Requests) -> OpenStreamResult<LeaseEvents> {
+    if let Some((node, role)) = link.local() {
+        return node.lease(role, requests.map(Ok).boxed());
+    }
+    let mut stub = Stub::new(link.channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let opened = tokio::time::timeout(CALL_TIMEOUT, stub.lease(requests)).await;
+    let frames = opened.map_err(|_| {
+        let (address, seconds) = (&link.address, CALL_TIMEOUT.as_secs());
+        Status::unavailable(format!("{address} gave no Lease stream for {seconds} s"))
+    })??;
+    Ok(frames.into_inner().boxed())
+}
+
+/// Batches all pending requests into one frame.
+struct Requests {
+    requests: mpsc::Receiver<LeaseRequest>,
+}
+
+impl Stream for Requests {
+    type Item = LeaseFrame;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<LeaseFrame>> {
+        let mut requests = Vec::new();
+        self.requests
+            .poll_recv_many(cx, &mut requests, FRAME_REQUESTS_MAX)
+            .map(|count| (count > 0).then_some(LeaseFrame { requests }))
+    }
+}
+
+/// Lease events from a queue node. If the stream breaks, the last item is an error.
+pub struct LeaseStream {
+    frames: FrameStream<LeaseEvents>,
+    events: VecDeque<LeaseEvent>,
+}
+
+impl std::fmt::Debug for LeaseStream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LeaseStream").finish_non_exhaustive()
+    }
+}
+
+impl Stream for LeaseStream {
+    type Item = Result<LeaseEvent, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(event) = self.events.pop_front() {
+                return Poll::Ready(Some(Ok(event)));
+            }
+            match Pin::new(&mut self.frames).poll_next(cx) {
+                Poll::Ready(Some(Ok(frame))) => self.events = frame.events.into(),
+                Poll::Ready(Some(Err(status))) => return Poll::Ready(Some(Err(status))),
+                Poll::Ready(None) => return Poll::Ready(None),
+                Poll::Pending => return Poll::Pending,
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The client for the Pacing service on the control group's leader: rate-limit shares, pauses and
+//! delay diagnostics.
+
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, Streaming};
+
+use super::route::Channel;
+use super::{CallError, QueueClient};
+use crate::grpc::pacing_client::PacingClient as Stub;
+use crate::tls::MESSAGE_BYTES_MAX;
+use proto::v1::{PauseRequest, PauseResponse, ShareAnswer, ShareReport, WhyRequest, WhyResponse};
+
+/// Capacity of the report channel. Each report carries a node's full demand, so a longer backlog
+/// would be stale.
+const REPORTS_WAITING_MAX: usize = 64;
+/// Timeout for opening a Share stream. Kept short because rate-limited mail waits in the meantime.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl QueueClient {
+    /// Pauses or resumes mail, or lists the pauses. The caller must check the response's
+    /// `access_error` field.
+    ///
+    /// # Errors
+    /// Fails if no node responds, the caller lacks permission, or the queue nodes are too old.
+    pub async fn pause(&self, request: PauseRequest) -> Result<PauseResponse, CallError> {
+        let call = |channel| {
+            let request = request.clone();
+            async move { stub(channel).pause(request).await.map_err(explain_old_node) }
+        };
+        self.call_control_leader(call, |answer| answer.not_leader.as_ref())
+            .await
+    }
+
+    /// Returns each delivery node's explanation of what is delaying mail to a destination.
+    ///
+    /// # Errors
+    /// Fails if no node responds, the caller lacks permission, or the queue nodes are too old.
+    pub async fn explain_delay(&self, request: WhyRequest) -> Result<WhyResponse, CallError> {
+        let call = |channel| {
+            let request = request.clone();
+            async move { stub(channel).why(request).await.map_err(explain_old_node) }
+        };
+        self.call_control_leader(call, |answer| answer.not_leader.as_ref())
+            .await
+    }
+
+    /// Opens a rate-limit Share stream to a queue node. `first` is sent with the call. Dropping the
+    /// sender closes the stream gracefully; dropping the response stream aborts it.
+    ///
+    /// # Errors
+    /// Returns the node's status unchanged; `Unimplemented` means the node is too old. Returns
+    /// `Unavailable` on timeout.
+    pub async fn shares(
+        &self,
+        address: &str,
+        first: ShareReport,
+    ) -> Result<(mpsc::Sender<ShareReport>, Streaming<ShareAnswer>), Status> {
+        let node = self
+            .inner
+            .nodes
+            .get(address)
+            .map_err(Status::invalid_argument)?;
+        let (report, reports) = mpsc::channel(REPORTS_WAITING_MAX);
+        // Cannot fail: the channel is empty and the receiver is alive.
+        let _ = report.try_send(first);
+        let mut stub = stub(node.link.channel.clone());
+        let opened = tokio::time::timeout(OPEN_TIMEOUT, stub.share(ReceiverStream::new(reports)));
+        let answers = opened.await.map_err(|_| {
+            Status::unavailable(format!(
+                "{address} gave no Share stream for {} s",
+                OPEN_TIMEOUT.as_secs()
+            ))
+        })??;
+        Ok((report, answers.into_inner()))
+    }
+
+    /// Returns the address to try on attempt `attempt`: the known control leader on even attempts,
+    /// otherwise the nodes in rotation.
+    pub fn control_candidate(&self, attempt: usize) -> String {
+        self.control_address(attempt)
+    }
+}
+
+fn stub(channel: Channel) -> Stub<Channel> {
+    Stub::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+/// Adds an upgrade hint to `Unimplemented`. The code is preserved, so the call is not retried.
+fn explain_old_node(status: Status) -> Status {
+    match status.code() {
+        Code::Unimplemented => Status::unimplemented(
+            "the queue node's program is too old for `pause`, `resume` and `why`; upgrade the queue nodes",
+        ),
+        _ => status,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::is_permanent;
+
+    #[test]
+    fn old_node_error_is_explained_and_permanent() {
+        let old = explain_old_node(Status::unimplemented(""));
+        assert!(is_permanent(&old) && old.message().ends_with("upgrade the queue nodes"));
+        let other = explain_old_node(Status::unavailable("it starts"));
+        assert_eq!(other.message(), "it starts");
+    }
+}

@@ -1,0 +1,463 @@
+//! The client's merged view of the cluster's leaders, and the task that watches two queue nodes to
+//! update it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use tokio::sync::{Notify, watch};
+use ulid::Ulid;
+
+use super::{CALL_TIMEOUT, ConnectionPool, describe_status};
+use crate::grpc::queue_client::QueueClient as Stub;
+use crate::outage::Outage;
+use proto::v1::{Topology, WatchTopologyRequest};
+
+/// A reported time further behind the estimate than this means the clock was set back.
+const SET_BACK_MIN_MS: u64 = 30_000;
+/// Nodes send the topology at least every 5 s. After three missed intervals a node is considered
+/// dead.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Initial backoff after a failed watch. Doubles up to `BACKOFF_MAX`, with 50% jitter.
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+/// Maximum backoff, which bounds the time to discover a starting cluster.
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Minimum time to watch a node before callers can force a switch. Their failures come in bursts.
+const FOLLOW_MIN: Duration = Duration::from_secs(2);
+
+/// How long all queue nodes must be unreachable before it is logged. A restart takes less time.
+const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(5);
+
+/// The last known leader of a Raft group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Leader {
+    term: u64,
+    node: u64,
+    address: String,
+}
+
+/// This client's view of the queue's shards, leaders and nodes.
+#[derive(Clone, Debug, Default)]
+pub struct TopologyView {
+    cluster_id: Bytes,
+    shards: u32,
+    leaders: BTreeMap<u32, Leader>,
+    nodes: BTreeMap<u64, String>,
+    cluster_time: Option<(u64, Instant)>,
+    connection_error: Option<String>,
+    state_machine: u32,
+}
+
+impl TopologyView {
+    /// Returns the 16-byte cluster ID. Empty until the first node responds.
+    pub fn cluster_id(&self) -> &[u8] {
+        &self.cluster_id
+    }
+
+    /// Returns the number of shards, or 0 until the first node responds.
+    pub fn shards(&self) -> u32 {
+        self.shards
+    }
+
+    /// The shard of a message: the low byte of its id mod `shards`. 0 before the first node
+    /// answered.
+    pub fn shard_of(&self, message: Ulid) -> u32 {
+        u32::from(message.to_bytes()[15]) % self.shards.max(1)
+    }
+
+    /// The client address of the shard's leader, when one is known.
+    pub fn known_leader(&self, shard: u32) -> Option<&str> {
+        self.leader_of_group(shard + 1)
+    }
+
+    /// The client address of a group's leader; group 0 is control.
+    pub fn leader_of_group(&self, group: u32) -> Option<&str> {
+        self.leaders
+            .get(&group)
+            .map(|leader| leader.address.as_str())
+            .filter(|a| !a.is_empty())
+    }
+
+    /// Each leader's address with the shards that it leads.
+    pub fn leaders(&self) -> BTreeMap<&str, Vec<u32>> {
+        let mut led: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
+        for shard in 0..self.shards {
+            if let Some(address) = self.known_leader(shard) {
+                led.entry(address).or_default().push(shard);
+            }
+        }
+        led
+    }
+
+    /// Client addresses of all queue nodes, by node id.
+    pub fn nodes(&self) -> &BTreeMap<u64, String> {
+        &self.nodes
+    }
+
+    /// Estimates cluster time, in ms since the Unix epoch, as the last reported time plus the time
+    /// elapsed since. `None` until a leader has reported it. Lags by one message's latency and is
+    /// never ahead.
+    pub fn cluster_time_ms(&self, now: Instant) -> Option<u64> {
+        let (ms, received_at) = self.cluster_time?;
+        let since = now.saturating_duration_since(received_at).as_millis();
+        Some(ms.saturating_add(u64::try_from(since).unwrap_or(u64::MAX)))
+    }
+
+    /// Returns the active state machine version. Edges may only send what this version supports.
+    pub fn state_machine(&self) -> u32 {
+        proto::version::state_machine(self.state_machine)
+    }
+
+    /// Returns why no node can currently be watched, or `None` if one is.
+    pub fn connection_error(&self) -> Option<&str> {
+        self.connection_error.as_deref()
+    }
+
+    pub(super) fn has_address(&self, address: &str) -> bool {
+        self.nodes.values().any(|known| known == address)
+            || self
+                .leaders
+                .values()
+                .any(|leader| leader.address == address)
+    }
+
+    /// Returns all candidate addresses: configured ones first, then discovered ones.
+    pub(super) fn addresses(&self, configured: &[String]) -> Vec<String> {
+        let learned = self
+            .nodes
+            .values()
+            .filter(|a| !a.is_empty() && !configured.contains(a));
+        configured.iter().chain(learned).cloned().collect()
+    }
+
+    /// See [`super::QueueClient::new_message_id`].
+    pub fn choose_id(&self, now_ms: u64, random: u128) -> Ulid {
+        let drawn = Ulid::from_parts(now_ms, random & ((1 << Ulid::RAND_BITS) - 1));
+        let mut bytes = drawn.to_bytes();
+        // Probing linearly from the random shard spreads a leaderless shard's mail unevenly, but
+        // only for seconds.
+        for _ in 0..self.shards {
+            let id = Ulid::from_bytes(bytes);
+            if self.known_leader(self.shard_of(id)).is_some() {
+                return id;
+            }
+            bytes[15] = bytes[15].wrapping_add(1);
+        }
+        drawn
+    }
+
+    /// Merges a node's topology update. A known leader is not replaced by one from an older term,
+    /// nor cleared within the same term. A later term without a leader does not mask a reported
+    /// leader, because a candidate may be the only node that ever saw that term.
+    pub fn merge(&mut self, update: Topology, now: Instant) {
+        self.cluster_id = update.cluster_id;
+        self.shards = update.shards;
+        self.connection_error = None;
+        // The version never decreases. Some nodes learn of a new one before others.
+        self.state_machine = self.state_machine.max(update.state_machine);
+        for group in update.groups {
+            let new = Leader {
+                term: group.term,
+                node: group.leader_node,
+                address: if group.leader_node == 0 {
+                    String::new()
+                } else {
+                    group.leader_address
+                },
+            };
+            let keep = self.leaders.get(&group.group).is_some_and(|known| {
+                known.node != 0
+                    && (known.term > new.term || (known.term == new.term && new.node == 0))
+            });
+            if !keep {
+                self.leaders.insert(group.group, new);
+            }
+        }
+        if !update.nodes.is_empty() {
+            self.nodes = update
+                .nodes
+                .into_iter()
+                .map(|n| (n.node, n.client_address))
+                .collect();
+        }
+        if update.cluster_time_ms > 0 {
+            // Nodes differ slightly, so the estimate goes back only when their clocks were set
+            // back.
+            let before = self.cluster_time_ms(now).unwrap_or(0);
+            let ms = update.cluster_time_ms;
+            let was_set_back =
+                update.time_is_current && before.saturating_sub(ms) > SET_BACK_MIN_MS;
+            self.cluster_time = Some((if was_set_back { ms } else { ms.max(before) }, now));
+        }
+    }
+}
+
+/// Addresses of the nodes being watched. Two are watched at once, so a hung node cannot hide
+/// elections from this client. For six seconds a hung node is indistinguishable from an idle one.
+#[derive(Default)]
+struct WatchedNodes(Mutex<BTreeSet<String>>);
+
+impl WatchedNodes {
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Claims the first unwatched address, starting at index `turn`.
+    fn choose(&self, addresses: &[String], turn: usize) -> Option<String> {
+        let mut followed = self.lock();
+        let from = turn % addresses.len().max(1);
+        let in_turn = addresses.iter().cycle().skip(from).take(addresses.len());
+        let address = in_turn
+            .into_iter()
+            .find(|a| !followed.contains(*a))?
+            .clone();
+        followed.insert(address.clone());
+        Some(address)
+    }
+
+    /// Releases an address. Returns whether no node is watched any more.
+    fn leave(&self, address: &str) -> bool {
+        let mut followed = self.lock();
+        followed.remove(address);
+        followed.is_empty()
+    }
+}
+
+/// Watches the topology on two nodes for the client's lifetime, switching nodes on failure.
+pub(super) async fn follow(
+    nodes: Arc<ConnectionPool>,
+    publish: watch::Sender<Arc<TopologyView>>,
+    switch_node: Arc<Notify>,
+) {
+    let (followed, outage) = (WatchedNodes::default(), Outage::new(OUTAGE_LOG_THRESHOLD));
+    let turn: usize = rand::random_range(0..usize::MAX / 2);
+    let follower = |turn| follow_in_turn(&nodes, &publish, &switch_node, &followed, &outage, turn);
+    tokio::join!(follower(turn), follower(turn + 1));
+}
+
+/// Watches one node at a time, moving to the next on failure.
+async fn follow_in_turn(
+    nodes: &ConnectionPool,
+    publish: &watch::Sender<Arc<TopologyView>>,
+    switch_node: &Notify,
+    followed: &WatchedNodes,
+    outage: &Outage,
+    mut turn: usize,
+) {
+    let mut pause = BACKOFF_MIN;
+    loop {
+        let addresses = publish.borrow().addresses(&nodes.config.endpoints);
+        if addresses.is_empty() {
+            tracing::error!(
+                "no address of a queue node is configured; nothing can be appended or leased"
+            );
+            return;
+        }
+        let Some(address) = followed.choose(&addresses, turn) else {
+            // The other watcher has the only node.
+            tokio::time::sleep(BACKOFF_MAX).await;
+            continue;
+        };
+        let started = Instant::now();
+        let why = follow_one(nodes, &address, publish, switch_node, outage).await;
+        let none_watched = followed.leave(&address);
+        if started.elapsed() > FOLLOW_MIN {
+            pause = BACKOFF_MIN;
+        }
+        let why = format!("{address}: {why}");
+        tracing::debug!(
+            reason = why,
+            "cannot follow the queue's topology at this node; trying the next"
+        );
+        if none_watched {
+            if outage.record_failure(Instant::now()) {
+                tracing::warn!(
+                    reason = why,
+                    "no queue node can be reached: no mail is accepted or delivered here until one answers; trying again every second"
+                );
+            }
+            publish.send_if_modified(|view| {
+                Arc::make_mut(view).connection_error = Some(why);
+                false
+            });
+        }
+        turn = turn.wrapping_add(1);
+        tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
+        pause = (pause * 2).min(BACKOFF_MAX);
+    }
+}
+
+/// Watches one node until the stream ends, and returns the reason.
+async fn follow_one(
+    nodes: &ConnectionPool,
+    address: &str,
+    publish: &watch::Sender<Arc<TopologyView>>,
+    switch_node: &Notify,
+    outage: &Outage,
+) -> String {
+    let node = match nodes.get(address) {
+        Ok(node) => node,
+        Err(reason) => return reason,
+    };
+    let mut stub = Stub::new(node.link.channel.clone());
+    let ask = stub.watch_topology(WatchTopologyRequest {
+        name: nodes.config.name.clone(),
+        state_machine: proto::version::STATE_MACHINE,
+    });
+    let mut stream = match tokio::time::timeout(CALL_TIMEOUT, ask).await {
+        Ok(Ok(answer)) => answer.into_inner(),
+        Ok(Err(status)) => return describe_status(&status),
+        Err(_) => return format!("no answer for {} s", CALL_TIMEOUT.as_secs()),
+    };
+    let started = Instant::now();
+    loop {
+        let received = tokio::select! {
+            received = tokio::time::timeout(HEARTBEAT_TIMEOUT, stream.message()) => received,
+            () = switch_node.notified(), if started.elapsed() > FOLLOW_MIN => {
+                return "requests fail at the leaders that it names".into();
+            }
+        };
+        let topology = match received {
+            Ok(Ok(Some(topology))) => topology,
+            Ok(Ok(None)) => return "it ended the stream; it is shutting down".into(),
+            Ok(Err(status)) => return describe_status(&status),
+            Err(_) => return format!("it said nothing for {} s", HEARTBEAT_TIMEOUT.as_secs()),
+        };
+        let known = publish.borrow().cluster_id.clone();
+        if !known.is_empty() && known != topology.cluster_id {
+            return "it belongs to another cluster than the node before it; correct the addresses"
+                .into();
+        }
+        if topology.shards == 0 {
+            // The node has not joined its cluster yet, so try another.
+            return "it knows no shards yet; the cluster is still being formed".into();
+        }
+        publish.send_modify(|view| Arc::make_mut(view).merge(topology, Instant::now()));
+        nodes.retain(&publish.borrow());
+        if let Some(time) = outage.record_success(Instant::now()) {
+            tracing::info!(
+                address,
+                seconds = time.as_secs(),
+                "the queue is reached again"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proto::v1::{GroupLeader, NodeAddress};
+
+    fn heard(groups: &[(u32, u64, u64)], time: u64) -> Topology {
+        Topology {
+            cluster_id: Bytes::from_static(&[7; 16]),
+            shards: 4,
+            cluster_time_ms: time,
+            groups: groups
+                .iter()
+                .map(|&(group, term, leader_node)| GroupLeader {
+                    group,
+                    term,
+                    leader_node,
+                    leader_address: format!("q{leader_node}:7100"),
+                })
+                .collect(),
+            nodes: vec![NodeAddress {
+                node: 1,
+                client_address: "q1:7100".into(),
+            }],
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn an_older_term_does_not_bring_back_an_old_leader() {
+        let mut view = TopologyView::default();
+        view.merge(heard(&[(1, 5, 2)], 0), Instant::now());
+        view.merge(heard(&[(1, 4, 1)], 0), Instant::now());
+        assert_eq!(view.known_leader(0), Some("q2:7100"));
+        view.merge(heard(&[(1, 5, 0)], 0), Instant::now());
+        assert_eq!(
+            view.known_leader(0),
+            Some("q2:7100"),
+            "the same term has the same leader"
+        );
+        view.merge(heard(&[(1, 6, 0)], 0), Instant::now());
+        assert_eq!(
+            view.known_leader(0),
+            None,
+            "a new term without a leader yet"
+        );
+        view.merge(heard(&[(1, 6, 3)], 0), Instant::now());
+        assert_eq!(view.known_leader(0), Some("q3:7100"));
+    }
+
+    /// A candidate reported its term to clients and died before any other node saw it. The previous
+    /// term's leader continues, and clients must keep using it.
+    #[test]
+    fn leaderless_term_does_not_mask_older_leader() {
+        let mut view = TopologyView::default();
+        view.merge(heard(&[(1, 5, 0)], 0), Instant::now());
+        view.merge(heard(&[(1, 4, 3)], 0), Instant::now());
+        assert_eq!(view.known_leader(0), Some("q3:7100"));
+    }
+
+    #[test]
+    fn a_new_id_goes_to_a_shard_with_a_leader() {
+        let mut view = TopologyView::default();
+        assert_eq!(
+            view.choose_id(1, 3).to_bytes()[15],
+            3,
+            "nothing known: as drawn"
+        );
+        view.merge(
+            heard(&[(1, 1, 0), (2, 1, 0), (3, 1, 2), (4, 1, 0)], 0),
+            Instant::now(),
+        );
+        for random in 0..512u128 {
+            let id = view.choose_id(1_700_000_000_000, random);
+            assert_eq!(view.shard_of(id), 2);
+            assert_eq!(id.timestamp_ms(), 1_700_000_000_000);
+        }
+    }
+
+    #[test]
+    fn two_followers_never_follow_the_same_node() {
+        let followed = WatchedNodes::default();
+        let all = ["a".to_owned(), "b".to_owned()];
+        assert_eq!(followed.choose(&all, 3).as_deref(), Some("b"));
+        assert_eq!(followed.choose(&all, 3).as_deref(), Some("a"));
+        assert_eq!(followed.choose(&all, 0), None, "both are followed");
+        assert!(!followed.leave("b"), "the other still is");
+        assert_eq!(followed.choose(&all[..1], 7), None);
+        assert!(followed.leave("a"), "nobody is");
+    }
+
+    #[test]
+    fn cluster_time_follows_a_clock_that_is_set_back() {
+        let (mut view, now) = (TopologyView::default(), Instant::now());
+        view.merge(heard(&[], 900_000), now);
+        let mut earlier = heard(&[], 1_000);
+        view.merge(earlier.clone(), now);
+        assert_eq!(view.cluster_time_ms(now), Some(900_000), "a former leader");
+        earlier.time_is_current = true;
+        view.merge(earlier, now);
+        assert_eq!(view.cluster_time_ms(now), Some(1_000));
+    }
+
+    #[test]
+    fn cluster_time_is_monotonic() {
+        let start = Instant::now();
+        let mut view = TopologyView::default();
+        assert_eq!(view.cluster_time_ms(start), None);
+        view.merge(heard(&[], 1_000), start);
+        let later = start + Duration::from_millis(500);
+        assert_eq!(view.cluster_time_ms(later), Some(1_500));
+        view.merge(heard(&[], 1_200), later);
+        assert_eq!(view.cluster_time_ms(later), Some(1_500));
+        view.merge(heard(&[], 0), later);
+        assert_eq!(view.cluster_time_ms(later), Some(1_500));
+    }
+}

@@ -1,0 +1,227 @@
+//! The server side of inter-node TLS. Completes the handshake before tonic sees a connection, and
+//! attaches the caller's identity to each request.
+
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use futures::Stream;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, mpsc};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tonic::transport::Server;
+use tonic::transport::server::Connected;
+
+use super::{
+    HTTP2_FRAME_BYTES, NodeTls, PING_INTERVAL, PING_TIMEOUT, WINDOW_BYTES, format_error_chain,
+    verify,
+};
+use crate::identity::Peer;
+use util::LogLimiter;
+
+/// TLS handshake timeout. A normal handshake takes milliseconds.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum concurrent handshakes, at about 30 KiB each. Further connections wait in the kernel's
+/// backlog.
+const HANDSHAKES_MAX: usize = 256;
+/// Delay after a failed accept, for example when file descriptors run out.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Minimum interval between log lines for rejected connections. Anyone who can reach the port can
+/// cause them.
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+static REJECTION_LOG: LogLimiter = LogLimiter::new(REJECTION_LOG_INTERVAL);
+
+/// Returns a gRPC server builder with the cluster's HTTP/2 window and keepalive settings. Use with
+/// `serve_with_incoming(incoming(..))`.
+pub fn server() -> Server {
+    Server::builder()
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(WINDOW_BYTES)
+        .max_frame_size(HTTP2_FRAME_BYTES)
+        .http2_keepalive_interval(Some(PING_INTERVAL))
+        .http2_keepalive_timeout(Some(PING_TIMEOUT))
+}
+
+/// Accepts connections and runs TLS handshakes concurrently, so a slow client cannot block others.
+/// The stream never ends; dropping it closes the listener.
+pub fn incoming(listener: TcpListener, tls: Arc<NodeTls>) -> Incoming {
+    let (done, ready) = mpsc::channel(HANDSHAKES_MAX);
+    tokio::spawn(accept(listener, tls, done));
+    Incoming {
+        ready,
+        shutdown: None,
+    }
+}
+
+/// A stream of connections that have completed the TLS handshake.
+#[derive(Debug)]
+pub struct Incoming {
+    ready: mpsc::Receiver<TlsIo>,
+    shutdown: Option<CancellationToken>,
+}
+
+impl Incoming {
+    /// Aborts all accepted connections when `shutdown` is cancelled. Graceful shutdown waits for
+    /// open streams, and some never end, so their clients must be forced to reconnect elsewhere.
+    pub fn with_shutdown(self, shutdown: CancellationToken) -> Incoming {
+        let shutdown = Some(shutdown);
+        Incoming { shutdown, ..self }
+    }
+}
+
+impl Stream for Incoming {
+    type Item = Result<TlsIo, io::Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let ready = self.ready.poll_recv(cx);
+        ready.map(|io| {
+            io.map(|mut io| {
+                io.shutdown = self
+                    .shutdown
+                    .clone()
+                    .map(|shutdown| Box::pin(shutdown.cancelled_owned()));
+                Ok(io)
+            })
+        })
+    }
+}
+
+async fn accept(listener: TcpListener, tls: Arc<NodeTls>, done: mpsc::Sender<TlsIo>) {
+    let pending = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+    loop {
+        let Ok(permit) = pending.clone().acquire_owned().await else {
+            return;
+        };
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            () = done.closed() => return,
+        };
+        match accepted {
+            Ok((socket, address)) => {
+                let address = crate::listen::canonical(address);
+                let (tls, done) = (tls.clone(), done.clone());
+                tokio::spawn(async move {
+                    let result =
+                        tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(socket, address, &tls))
+                            .await;
+                    drop(permit);
+                    match result {
+                        Ok(Ok(io)) => {
+                            // If the server has stopped, the connection is dropped.
+                            let _ = done.send(io).await;
+                        }
+                        Ok(Err(error)) => {
+                            record_rejection("refused", address, &format_error_chain(&error));
+                        }
+                        Err(_) => {
+                            let text =
+                                format!("no TLS handshake in {} s", HANDSHAKE_TIMEOUT.as_secs());
+                            record_rejection("slow", address, &text);
+                        }
+                    }
+                });
+            }
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a connection of another node; trying again");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+/// Counts a failed connection and logs it, rate-limited.
+fn record_rejection(why: &'static str, address: SocketAddr, error: &str) {
+    metrics::counter!("postroad_connections_refused_total", "why" => why).increment(1);
+    if let Some(withheld) = REJECTION_LOG.try_log(Instant::now()) {
+        tracing::warn!(%address, error, withheld, "refused a connection of another node");
+    }
+}
+
+async fn handshake(socket: TcpStream, address: SocketAddr, tls: &NodeTls) -> io::Result<TlsIo> {
+    socket.set_nodelay(true)?;
+    let stream = TlsAcceptor::from(tls.server_config())
+        .accept(socket)
+        .await?;
+    // The verifier accepted it a moment ago; this only reads the name again.
+    let identity = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .and_then(<[_]>::first)
+        .ok_or_else(|| io::Error::other("the other side sent no certificate"))
+        .and_then(|cert| verify::identity_of(cert).map_err(io::Error::other))?;
+    Ok(TlsIo {
+        stream,
+        peer: Peer { identity, address },
+        shutdown: None,
+    })
+}
+
+/// An accepted connection: its requests carry a [`Peer`].
+#[derive(Debug)]
+pub struct TlsIo {
+    stream: TlsStream<TcpStream>,
+    peer: Peer,
+    shutdown: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+}
+
+impl Connected for TlsIo {
+    type ConnectInfo = Peer;
+
+    fn connect_info(&self) -> Peer {
+        self.peer.clone()
+    }
+}
+
+impl AsyncRead for TlsIo {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        // HTTP/2 always has a read pending, so cancellation always wakes the task.
+        if let Some(shutdown) = &mut self.shutdown
+            && shutdown.as_mut().poll(cx).is_ready()
+        {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        Pin::new(&mut self.stream).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for TlsIo {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
