@@ -40,7 +40,7 @@ install_packages() {
     "${install[@]}" >/dev/null 2>&1 || { "${apt[@]}" update >/dev/null && "${install[@]}" >/dev/null; }
 }
 
-# Runs the program of crates/release from the same build as the tests.
+# Runs the program of crates/tools/release from the same build as the tests.
 release() {
     (cd "$checkout" && cargo build --quiet --locked --workspace --profile test --bin release)
     "$programs/release" "$@"

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use mail::escape;
+use message::escape;
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;

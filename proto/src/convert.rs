@@ -1,7 +1,7 @@
 //! Converts body digests and DSN parameters between `mail` types and wire types.
 
 use bytes::Bytes;
-use mail::{BodyDigest, Digest, HeadDigest, MessageDsn, Notify, RecipientDsn, ReturnContent};
+use message::{BodyDigest, Digest, HeadDigest, MessageDsn, Notify, RecipientDsn, ReturnContent};
 
 use crate::v1;
 

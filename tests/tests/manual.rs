@@ -123,32 +123,32 @@ fn troubleshooting_covers_exactly_the_condition_types() {
 /// `docs/formats.md`.
 const FORMATS: [(&str, &str, &str); 6] = [
     (
-        "crates/wal/src/record.rs",
+        "crates/queue/wal/src/record.rs",
         "const VERSION: u16 = ",
         "log records",
     ),
     (
-        "crates/replica/src/state/codec.rs",
+        "crates/queue/replica/src/state/codec.rs",
         "const ROW_VERSION: u8 = ",
         "rows",
     ),
     (
-        "crates/queue-node/src/identity/file.rs",
+        "crates/queue/node/src/identity/file.rs",
         "store identity, version ",
         "identity",
     ),
     (
-        "crates/replica/src/wire/snapshot.rs",
+        "crates/queue/replica/src/wire/snapshot.rs",
         "const FORMAT: u32 = ",
         "snapshots",
     ),
     (
-        "crates/queue/src/version.rs",
+        "crates/queue/state/src/version.rs",
         "const NEWEST: u32 = ",
         "state machine",
     ),
     (
-        "crates/delivery/src/journal.rs",
+        "crates/deliver/delivery/src/journal.rs",
         r"postroad-sent\x00\x00\x0",
         "journal",
     ),

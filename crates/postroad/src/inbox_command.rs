@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use inbox::Tenants;
-use mail::{EnhancedCode, Envelope, Reply};
+use message::{EnhancedCode, Envelope, Reply};
 use resource::CAUGHT_TENANT_PREFIX;
 use smtp::server::Answer;
 use tokio::net::TcpListener;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use inbox::{Inbox, Summary};
-use mail::{Domain, Envelope, Host, Mailbox, Reply};
+use message::{Domain, Envelope, Host, Mailbox, Reply};
 use smtp::server::{Answer, Config, Output, Question, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};

@@ -11,7 +11,7 @@ use std::io::{self, ErrorKind, Write};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mail::escape;
+use message::escape;
 
 use crate::failure::Failure;
 

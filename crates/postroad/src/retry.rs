@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use mail::AddressDetail;
+use message::AddressDetail;
 use queue::retry::Policy;
 use queue_node::{HistorySettings, ReportSettings};
 use resource::{Catalog, DsnSenderDomains, ProcessName};

@@ -152,7 +152,7 @@ pub fn process_name(given: Option<&str>) -> Result<ProcessName, Failure> {
 }
 
 /// Returns the SMTP host name that a command uses.
-pub fn hostname(given: Option<&str>) -> Result<mail::Domain, Failure> {
+pub fn hostname(given: Option<&str>) -> Result<message::Domain, Failure> {
     let name = process_name(given)?;
-    mail::Domain::parse(name.at_queue(None).name).map_err(Failure::failed)
+    message::Domain::parse(name.at_queue(None).name).map_err(Failure::failed)
 }

@@ -4,7 +4,7 @@ mod log_bridge;
 
 use std::fmt;
 
-use mail::escape;
+use message::escape;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tracing::subscriber::set_global_default;
 use tracing_subscriber::EnvFilter;

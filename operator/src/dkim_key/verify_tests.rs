@@ -7,7 +7,7 @@ use resource::DkimAlgorithm;
 use super::super::keymaker::generate;
 use super::*;
 
-#[path = "../../../crates/dns/tests/support/knot.rs"]
+#[path = "../../../crates/mail/dns/tests/support/knot.rs"]
 mod knot;
 
 fn key() -> PublicKey {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use events::{Acceptance, Attempt, Detail, Event, EventId, Kind};
 use futures::future::try_join_all;
 use harness::queue::{message, wall_ms};
-use mail::Ulid;
+use message::Ulid;
 use proto::v1::{self, append_request::What};
 use rpc::client::{AppendResult, QueueClient};
 
@@ -72,7 +72,7 @@ pub fn history(directory: &Path, options: &Options, go_on: &KeepRunning) -> Resu
                 detail: Detail::Attempt(attempt.clone()),
                 ..first.clone()
             };
-            let shard = mail::shard(first.message, SHARDS);
+            let shard = message::shard(first.message, SHARDS);
             let events = &mut shards[shard as usize];
             for mut event in [first, second] {
                 event.id = EventId {

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use ::history::Store;
 use anyhow::{Result, ensure};
 use events::Reason;
-use mail::{Destination, Digest, Ulid};
+use message::{Destination, Digest, Ulid};
 use queue::{
     Append, Command, ExpressGrant, GrantBatch, ItemFacts, ItemId, LeaseBatch, LeaseSessionId,
     LeaseToken, LogEntry, MemoryRows, MessageFacts, OpenSession, Origin, RecipientResult,
@@ -271,7 +271,7 @@ pub fn write(store: &Store, shard_count: u32, messages: u64, go_on: &KeepRunning
             week.samples.push(mail.clone());
         }
         let token =
-            shards[mail::shard(mail.id, shard_count) as usize].apply(now, mail.append(rng, now));
+            shards[message::shard(mail.id, shard_count) as usize].apply(now, mail.append(rng, now));
         attempts.insert(
             (now.plus(rng.random_range(50..3_000)), mail.id),
             (mail, Some(token)),
@@ -282,7 +282,7 @@ pub fn write(store: &Store, shard_count: u32, messages: u64, go_on: &KeepRunning
             .filter(|next| is_last || next.key().0 <= arrival(number + 1))
         {
             let ((now, id), (mail, token)) = next.remove_entry();
-            let shard = &mut shards[mail::shard(id, shard_count) as usize];
+            let shard = &mut shards[message::shard(id, shard_count) as usize];
             let retry = (mail.deferred && token.is_some()).then_some(now.plus(RETRY_MS));
             let token = token.unwrap_or_else(|| {
                 let grants = vec![GrantBatch {

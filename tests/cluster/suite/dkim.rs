@@ -17,7 +17,7 @@ use crate::smtp;
 use crate::traffic::wait_until_accepted_from;
 
 #[allow(dead_code, reason = "other tests look for a free port")]
-#[path = "../../../crates/dns/tests/support/knot.rs"]
+#[path = "../../../crates/mail/dns/tests/support/knot.rs"]
 mod knot;
 
 pub use knot::Knot;

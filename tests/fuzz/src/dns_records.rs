@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use dns::{Answer, Resolver, Scripted};
-use mail::Mailbox;
+use message::Mailbox;
 use verify::{FIELD_BYTES_MAX, Outcome, Results, Verifier};
 
 use crate::packet_bytes;

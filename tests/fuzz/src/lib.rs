@@ -11,9 +11,9 @@ mod sessions;
 
 // These two are private to crates that would add gRPC and Kubernetes to the instrumented build.
 #[allow(dead_code, reason = "the edge uses the rest")]
-#[path = "../../../crates/edge/src/proxy.rs"]
+#[path = "../../../crates/accept/edge/src/proxy.rs"]
 mod proxy_header;
-#[path = "../../../crates/feedback/src/report/mod.rs"]
+#[path = "../../../crates/deliver/feedback/src/report/mod.rs"]
 mod report_parser;
 
 pub use dns_records::{dkim, dmarc, spf};

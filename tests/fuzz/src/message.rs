@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use mail::author::{AUTHORS_MAX, Authors};
-use mail::header::HeaderScanner;
-use mail::limits::{FIELD_BYTES_MAX, MAILBOX_BYTES_MAX, MESSAGE_ID_BYTES_MAX};
-use mail::mime::{Analyzer, NextHopSupport, Rewriter};
-use mail::submission::{DefaultFields, SubmittedHeader};
-use mail::{AddressDetail, Mailbox};
+use message::author::{AUTHORS_MAX, Authors};
+use message::header::HeaderScanner;
+use message::limits::{FIELD_BYTES_MAX, MAILBOX_BYTES_MAX, MESSAGE_ID_BYTES_MAX};
+use message::mime::{Analyzer, NextHopSupport, Rewriter};
+use message::submission::{DefaultFields, SubmittedHeader};
+use message::{AddressDetail, Mailbox};
 
 use crate::report_parser::{self, Report};
 use crate::{packet_bytes, split_flags};
@@ -18,8 +18,8 @@ pub fn address(input: &[u8]) -> bool {
     for detail in [AddressDetail::Domain, AddressDetail::None] {
         assert!(detail.redact_reply(&text, &text).len() <= 2 * text.len());
     }
-    let escaped = mail::escape::line(&text);
-    assert!(escaped.len() <= 6 * text.len() && !escaped.contains(mail::escape::is_unsafe));
+    let escaped = message::escape::line(&text);
+    assert!(escaped.len() <= 6 * text.len() && !escaped.contains(message::escape::is_unsafe));
     let Ok(mailbox) = Mailbox::parse(&text, true) else {
         return false;
     };
@@ -54,8 +54,8 @@ pub fn header(input: &[u8]) -> bool {
         // The last line may start just below the limit, and U+FFFD has three bytes.
         assert!(value.len() <= 4 * FIELD_BYTES_MAX);
     }
-    assert!(mail::author::from_addresses(input).len() <= input.len());
-    assert!(mail::author::domains(input).len() <= input.len());
+    assert!(message::author::from_addresses(input).len() <= input.len());
+    assert!(message::author::domains(input).len() <= input.len());
     if let Ok(authors) = Authors::from_header(input) {
         assert!((1..=AUTHORS_MAX).contains(&authors.all().count()));
     }
@@ -82,7 +82,7 @@ pub fn mime(input: &[u8]) -> bool {
         message
             .chunks(piece_bytes)
             .for_each(|piece| survey.push(piece));
-        let plan = Some(survey.finish()).filter(mail::mime::ConversionPlan::is_needed)?;
+        let plan = Some(survey.finish()).filter(message::mime::ConversionPlan::is_needed)?;
         let mut rewriter = Rewriter::new(Arc::new(plan));
         let pieces = message.chunks(piece_bytes);
         let mut converted: Vec<u8> = pieces.flat_map(|piece| rewriter.push(piece)).collect();
@@ -97,7 +97,7 @@ pub fn mime(input: &[u8]) -> bool {
     let Some(converted) = converted else {
         return false;
     };
-    assert!(converted.len() as u64 <= mail::mime::converted_bytes_max(message.len() as u64));
+    assert!(converted.len() as u64 <= message::mime::converted_bytes_max(message.len() as u64));
     // That bound has slack for small messages, which would hide a quadratic result here.
     assert!(converted.len() <= 25 * message.len() + 256);
     true

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use mail::{Envelope, Mailbox, ReversePath};
+use message::{Envelope, Mailbox, ReversePath};
 use milter::limits::{HEADER_GROWTH_BYTES_MAX, REASON_BYTES_MAX, REPLY_LINES_MAX};
 use milter::{Conversation, Message, Next, SessionInfo, Verdict};
 use sasl::client::Credentials;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use mail::{Domain, Envelope, Host, Mailbox, Reply, ReversePath};
+use message::{Domain, Envelope, Host, Mailbox, Reply, ReversePath};
 use sasl::Mechanism;
 use sasl::client::Credentials;
 use sasl::server::Login;

@@ -89,7 +89,7 @@ fn wire_types(root: &Path) -> Result<Vec<GeneratedFile>> {
             text: messages,
         },
         Generated {
-            path: "crates/rpc/src/gen/postroad.v1.rs".into(),
+            path: "crates/cluster/rpc/src/gen/postroad.v1.rs".into(),
             text: services,
         },
     ])

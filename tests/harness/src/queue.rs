@@ -298,7 +298,7 @@ pub fn message(id: Ulid, recipient: &str, body: &Bytes) -> v1::AppendMessage {
                 ..Default::default()
             }],
             size: body.len() as u64,
-            digest: Bytes::copy_from_slice(&mail::Digest::compute(body).0),
+            digest: Bytes::copy_from_slice(&message::Digest::compute(body).0),
             header_size: header as u32,
             origin: Some(v1::Origin::default()),
             arrived_ms: wall_ms(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mail::Ulid;
+use message::Ulid;
 use queue::{
     Command, Effect, Item, ItemId, ItemState, LeaseToken, LogEntry, Rows, SettleItem,
     SettleOutcome, Timestamp, Verdict,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use edge::append_core::{Outcome, Placement, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection, outcome};
 use leader::AppendKind;
-use mail::Ulid;
+use message::Ulid;
 use proto::v1;
 use proto::v1::append_request::What;
 use rpc::TopologyView;

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use edge::append_core::{Outgoing, Placement, RequiredExtensions, message};
-use mail::trace::{Protocol, Received};
-use mail::{Envelope, Mailbox, Notify, RecipientDsn, ReversePath};
+use message::trace::{Protocol, Received};
+use message::{Envelope, Mailbox, Notify, RecipientDsn, ReversePath};
 use policy::Admission;
 use proto::v1::append_request::What;
 use queue::{RecipientResult, Verdict};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use mail::Ulid;
+use message::Ulid;
 use queue::{
     Command, Effect, Item, ItemId, ItemState, LeaseSessionId, LeaseToken, LogEntry, MemoryRows,
     Rows, SettleOutcome,
@@ -53,7 +53,7 @@ pub struct Model {
     /// Committed facts that a leader may report.
     pub promises: CommittedFacts,
     /// State digests, by the index of the entry that requested them.
-    pub digests: BTreeMap<u64, mail::Digest>,
+    pub digests: BTreeMap<u64, message::Digest>,
 }
 
 impl Model {

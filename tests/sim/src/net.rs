@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use leader::{Answer, AppendKind, StreamId};
-use mail::Ulid;
+use message::Ulid;
 use queue::{ItemId, LeaseToken, SettleItem};
 use replica::node::Message;
 

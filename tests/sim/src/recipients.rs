@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mail::{Notify, Ulid};
+use message::{Notify, Ulid};
 use proto::v1::{self, append_request::What};
 use queue::{Command, ItemId, LogEntry, RecipientId, Report};
 
@@ -212,7 +212,7 @@ fn wanted(id: Ulid, facts: &v1::MessageFacts) -> BTreeMap<RecipientId, ExpectedR
             number,
         };
         for (recipient, number) in item.recipients.iter().zip(0..) {
-            let dsn = recipient.dsn.as_ref().map(mail::RecipientDsn::from);
+            let dsn = recipient.dsn.as_ref().map(message::RecipientDsn::from);
             let wanted = ExpectedRecipient {
                 address: recipient.address.clone(),
                 notify: dsn.and_then(|dsn| dsn.notify),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use leader::ShardRows;
-use mail::{Destination, Ulid};
+use message::{Destination, Ulid};
 use queue::{
     DestinationCounts, DueKey, Finished, ForgetKey, InFlight, Item, ItemId, LeaseSession,
     LeaseSessionId, MemoryRows, Message, Recipient, RecipientId, Record, RecordExpiry, Rows,

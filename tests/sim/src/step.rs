@@ -455,7 +455,7 @@ impl World {
                     )
                 })?);
             }
-            let wanted = mail::BodyDigest {
+            let wanted = message::BodyDigest {
                 head: row.head,
                 content: row.digest,
             };

@@ -1,7 +1,7 @@
 //! The trace of a run: a hash that must be equal for two runs of a seed, and optional log lines.
 
 use leader::{Answer, StreamId};
-use mail::Ulid;
+use message::Ulid;
 use prost::Message as _;
 use proto::v1;
 use proto::v1::lease_request::What as Request;

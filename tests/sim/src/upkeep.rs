@@ -1,7 +1,7 @@
 //! State machine versioning: mixed software versions in one group, the entry that raises the
 //! version once all support it, and state digests that must match on every replica.
 
-use mail::Digest;
+use message::Digest;
 use queue::{Effect, LogEntry, Rows};
 
 use crate::world::World;

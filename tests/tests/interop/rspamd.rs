@@ -13,7 +13,7 @@ use harness::process::node::program;
 use harness::process::sink::ReceivedMessage;
 use harness::process::{Client, Load};
 use harness::program::start;
-use mail::Digest;
+use message::Digest;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 

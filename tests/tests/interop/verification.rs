@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use harness::queue::free_address;
 
 #[allow(dead_code, reason = "the resolver's own tests need all of it")]
-#[path = "../../../crates/dns/tests/support/knot.rs"]
+#[path = "../../../crates/mail/dns/tests/support/knot.rs"]
 pub mod knot;
 
 use super::next_hops::{NextHop, Server};

@@ -10,7 +10,7 @@ use harness::process::node::program;
 use serde_json::Value;
 
 #[allow(dead_code, reason = "the resolver's own tests need all of it")]
-#[path = "../../../crates/dns/tests/support/knot.rs"]
+#[path = "../../../crates/mail/dns/tests/support/knot.rs"]
 mod knot;
 
 use knot::Knot;

@@ -13,7 +13,7 @@ use harness::process::{Client, Load, Sink};
 use hickory_resolver::proto::op::ResponseCode;
 
 #[allow(dead_code, reason = "the resolver's own tests need all of it")]
-#[path = "../../../crates/dns/tests/support/double.rs"]
+#[path = "../../../crates/mail/dns/tests/support/double.rs"]
 mod double;
 
 use double::{FakeNameServer, code, records};

@@ -100,7 +100,7 @@ impl SalvageResults {
                 self.lost.push(envelope.clone());
             }
         }
-        let text = mail::escape::lines(&format!("{envelope:#}\n")).into_owned();
+        let text = message::escape::lines(&format!("{envelope:#}\n")).into_owned();
         write(&out.join(format!("{}.json", message.id)), text.as_bytes())
     }
 }

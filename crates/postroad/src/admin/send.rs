@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mail::{Envelope, Mailbox, ReversePath};
+use message::{Envelope, Mailbox, ReversePath};
 use sasl::client::Credentials;
 use smtp::client::{
     self, Answer, Config, Outcome, Output, Question, Session, Stage, Transaction, Verdict,
@@ -52,7 +52,7 @@ fn send(settings: &settings::Send) -> Result<(), Failure> {
         },
         size: content.len() as u64,
     };
-    let mut config = Config::new(mail::Host::Domain(host));
+    let mut config = Config::new(message::Host::Domain(host));
     config.login = credentials(settings)?;
     if config.login.is_some() {
         config.nonce = format!("{:032x}", rand::random::<u128>());
@@ -84,7 +84,7 @@ fn send(settings: &settings::Send) -> Result<(), Failure> {
 pub fn submit(server: SocketAddr, envelope: Envelope, content: Bytes) -> Result<(), Failure> {
     let socket = TcpStream::connect(server).map_err(Failure::failed)?;
     let tls = Tls::new(&server.to_string(), &socket, None)?;
-    let config = Config::new(mail::Host::Domain(mail::Domain::localhost()));
+    let config = Config::new(message::Host::Domain(message::Domain::localhost()));
     let transaction = Transaction {
         envelope,
         size: content.len() as u64,
@@ -156,7 +156,7 @@ fn mailbox(text: &str) -> Result<Mailbox, Failure> {
         .map_err(|error| Failure::usage(format!("`{}` is no mail address: {error}", plain(text))))
 }
 
-fn default_message(settings: &settings::Send, host: &mail::Domain) -> Vec<u8> {
+fn default_message(settings: &settings::Send, host: &message::Domain) -> Vec<u8> {
     let now = now_ms();
     let from = match settings.from.as_str() {
         "" | "<>" => format!("postmaster@{host}"),
@@ -167,7 +167,7 @@ fn default_message(settings: &settings::Send, host: &mail::Domain) -> Vec<u8> {
          This is a test message, sent by `postroad send`.\r\n",
         settings.to.join(", "),
         plain(&settings.subject),
-        mail::time::date(now),
+        message::time::date(now),
         rand::random::<u64>(),
     )
     .into_bytes()
@@ -291,7 +291,13 @@ fn report(recipients: &[Mailbox], outcome: &Outcome) -> Result<(), Failure> {
             Verdict::Delivered => "accepted",
             // Every 5xx is a rejection here, whatever its cause, because this message is not queued
             // for a retry.
-            _ if result.reply.as_ref().is_some_and(mail::Reply::is_permanent) => "refused",
+            _ if result
+                .reply
+                .as_ref()
+                .is_some_and(message::Reply::is_permanent) =>
+            {
+                "refused"
+            }
             Verdict::Deferred => "not now",
             Verdict::Failed => "refused",
         };
@@ -330,7 +336,7 @@ mod tests {
             // Keep the socket open without reading until the test ends.
             (socket, lines)
         });
-        let mut config = Config::new(mail::Host::parse("relay.example").unwrap());
+        let mut config = Config::new(message::Host::parse("relay.example").unwrap());
         config.timeouts.block = Duration::from_millis(200);
         let mut envelope = Envelope::new(ReversePath::Null);
         envelope.recipients.push(mailbox("b@mx.example").unwrap());

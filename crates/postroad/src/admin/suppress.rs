@@ -39,7 +39,7 @@ async fn list(flags: List) -> Result<(), Failure> {
     let tenant = (!flags.all_tenants).then_some(tenant.as_str());
     let (mut address, mut suffix) = (None, String::new());
     if let Some(text) = flags.address.as_deref() {
-        match text.trim().strip_prefix('@').map(mail::Domain::parse) {
+        match text.trim().strip_prefix('@').map(message::Domain::parse) {
             Some(domain) => {
                 suffix = format!(
                     "@{}",

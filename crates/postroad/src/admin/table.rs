@@ -62,7 +62,7 @@ pub fn plain(text: &str) -> String {
     text.chars()
         .map(|c| match c {
             '\r' | '\n' | '\t' => ' ',
-            c if mail::escape::is_unsafe(c) => '?',
+            c if message::escape::is_unsafe(c) => '?',
             c => c,
         })
         .collect()

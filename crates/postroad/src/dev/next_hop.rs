@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::mpsc::SyncSender;
 
 use inbox::Inbox;
-use mail::{EnhancedCode, Envelope, Mailbox, Reply};
+use message::{EnhancedCode, Envelope, Mailbox, Reply};
 use smtp::server::Answer;
 
 use super::{TEST_DOMAIN, reports};
@@ -42,7 +42,9 @@ impl Receiver for NextHop {
         };
         let (id, from, subject) = (&summary.id, &summary.from, &summary.subject);
         let line = format!("Mail   {id}  {from} -> {to}  {subject}");
-        let _ = self.lines.try_send(mail::escape::line(&line).into_owned());
+        let _ = self
+            .lines
+            .try_send(message::escape::line(&line).into_owned());
         for report in due {
             tokio::spawn(report.send(self.edge));
         }

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mail::{Envelope, Mailbox, ReversePath};
+use message::{Envelope, Mailbox, ReversePath};
 
 use crate::admin;
 use crate::failure::Failure;
@@ -28,7 +28,7 @@ pub struct Report {
 impl Report {
     /// A report about `message`. `None` if its return path is not a signed one.
     pub fn new(kind: Kind, path: &Mailbox, recipient: &Mailbox, message: &[u8]) -> Option<Report> {
-        mail::feedback::token(path)?;
+        message::feedback::token(path)?;
         let (subject, subtype, fields) = match kind {
             Kind::LateBounce => (
                 "Undelivered mail",

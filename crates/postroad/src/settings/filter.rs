@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
-use mail::{AddressError, Host, Mailbox, Ulid};
+use message::{AddressError, Host, Mailbox, Ulid};
 
 /// Which items. All that are given must match.
 #[derive(Debug, Args)]

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use clap::{Args, ValueEnum, value_parser};
 use events::{Dimension, Kind};
-use mail::Mailbox;
+use message::Mailbox;
 
 use super::filter::destination;
 use super::{Connection, Moment, Output};

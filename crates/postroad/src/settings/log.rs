@@ -1,7 +1,7 @@
 //! Flags that control how edge and delivery nodes log mail addresses.
 
 use clap::Args;
-use mail::AddressDetail;
+use message::AddressDetail;
 
 /// What the log shows of people's addresses.
 #[derive(Debug, Args)]

@@ -122,7 +122,7 @@ fn protobuf_stays_compatible_with_each_release() {
 #[test]
 fn every_metric_of_each_release_is_written() {
     let mut sources = String::new();
-    for directory in ["crates", "proto/src", "operator/src"] {
+    for directory in ["crates", "operator"] {
         read_all(&checkout().join(directory), &mut sources);
     }
     let written = |name: &&String| !sources.contains(&format!("\"{name}\""));

@@ -21,10 +21,10 @@ struct Source {
 }
 
 #[allow(dead_code, reason = "nothing is counted here")]
-#[path = "../../../../crates/delivery/src/describe.rs"]
+#[path = "../../../../crates/deliver/delivery/src/describe.rs"]
 mod delivery;
 #[allow(dead_code, reason = "nothing is counted here")]
-#[path = "../../../../crates/edge/src/describe.rs"]
+#[path = "../../../../crates/accept/edge/src/describe.rs"]
 mod edge;
 #[allow(dead_code, reason = "nothing is counted here")]
 #[path = "../../../../operator/src/describe.rs"]
@@ -33,22 +33,22 @@ mod operator;
 #[path = "../../../../crates/postroad/src/describe.rs"]
 mod postroad;
 #[allow(dead_code, reason = "nothing is counted here")]
-#[path = "../../../../crates/queue-node/src/describe.rs"]
+#[path = "../../../../crates/queue/node/src/describe.rs"]
 mod queue_node;
 #[allow(dead_code, reason = "nothing is counted here")]
-#[path = "../../../../crates/rpc/src/describe.rs"]
+#[path = "../../../../crates/cluster/rpc/src/describe.rs"]
 mod rpc;
 #[allow(dead_code, reason = "nothing is counted here")]
-#[path = "../../../../crates/webhook/src/describe.rs"]
+#[path = "../../../../crates/deliver/webhook/src/describe.rs"]
 mod webhook;
 
 const SOURCES: &[Source] = &[
     Source {
         component: "delivery",
         paths: &[
-            "crates/delivery/src",
-            "crates/lease/src",
-            "crates/feedback/src",
+            "crates/deliver/delivery/src",
+            "crates/deliver/lease/src",
+            "crates/deliver/feedback/src",
         ],
         types: &[
             ("counter", delivery::COUNTERS),
@@ -58,12 +58,12 @@ const SOURCES: &[Source] = &[
     },
     Source {
         component: "delivery",
-        paths: &["crates/webhook/src"],
+        paths: &["crates/deliver/webhook/src"],
         types: &[("counter", webhook::COUNTERS), ("gauge", webhook::GAUGES)],
     },
     Source {
         component: "edge",
-        paths: &["crates/edge/src"],
+        paths: &["crates/accept/edge/src"],
         types: &[
             ("counter", edge::COUNTERS),
             ("gauge", edge::GAUGES),
@@ -73,10 +73,10 @@ const SOURCES: &[Source] = &[
     Source {
         component: "queue",
         paths: &[
-            "crates/leader/src",
-            "crates/queue-node/src",
-            "crates/replica/src",
-            "crates/wal/src",
+            "crates/queue/leader/src",
+            "crates/queue/node/src",
+            "crates/queue/replica/src",
+            "crates/queue/wal/src",
         ],
         types: &[
             ("counter", queue_node::COUNTERS),
@@ -94,7 +94,7 @@ const SOURCES: &[Source] = &[
     },
     Source {
         component: "all nodes",
-        paths: &["crates/rpc/src"],
+        paths: &["crates/cluster/rpc/src"],
         types: &[("counter", rpc::COUNTERS), ("gauge", rpc::GAUGES)],
     },
     Source {

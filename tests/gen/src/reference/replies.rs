@@ -1,13 +1,13 @@
 //! Generates the SMTP replies reference from the server's reply table.
 
-use mail::Reply;
-use mail::code::REPLIES;
+use message::Reply;
+use message::code::REPLIES;
 
 use super::{page_header, table};
 
 pub fn page() -> String {
     let mut page = page_header(
-        "`crates/mail/src/code.rs`",
+        "`crates/mail/message/src/code.rs`",
         "SMTP replies",
         "What an edge node answers to its clients. 4yz: the client tries again later. 5yz: it gives up and tells the sender. 421 also ends the connection.\n\
          Replies to RCPT name the recipient before the text. The edge's log has a line with the cause for each refusal ([logs](../logs.md)). What other servers answer to Postroad: [replies of next hops](../next-hop-replies.md).\n\n\

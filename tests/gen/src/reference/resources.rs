@@ -19,7 +19,7 @@ pub fn page() -> String {
         .collect();
     kinds.sort_by_key(|crd| text(crd, "/spec/names/kind").to_owned());
     let mut page = page_header(
-        "the types in `crates/resource/src/kind`",
+        "the types in `crates/cluster/resource/src/kind`",
         "Resources",
         "All kinds are of `postroad.dev/v1alpha1`. [Configuration](../configuration.md) says what they are for, [conditions](conditions.md) what \
          `status.conditions` means.\nFields below `spec` are also those of files that are given with `-f`; `status` is written by the operator.",

@@ -5,7 +5,7 @@ use std::fmt;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use mail::Digest;
+use message::Digest;
 
 use super::client::{Attempt, Client, Outcome};
 use super::sink::{ReceivedMessage, Sink};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use leader::AppendKind;
 use lease::sharing::{RewrittenFields, SignatureForms, SignatureScope};
-use mail::{Digest, HeadDigest, MessageDsn, Notify, RecipientDsn, ReturnContent, Ulid};
+use message::{Digest, HeadDigest, MessageDsn, Notify, RecipientDsn, ReturnContent, Ulid};
 use proto::v1;
 use proto::v1::append_request::What;
 use queue::{MessageFacts, Owner};

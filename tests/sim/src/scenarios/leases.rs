@@ -27,7 +27,7 @@ fn handout(token: u64) -> v1::Handout {
 /// A node that is sending one item, under token 10.
 fn sending(now: Instant) -> (LeasedItems, ItemId) {
     let wire = leader::item_ref(queue::ItemId {
-        message: mail::Ulid::from_parts(1, 1),
+        message: message::Ulid::from_parts(1, 1),
         number: 0,
     });
     let item = ItemId::from_wire(Some(&wire)).expect("a valid id");
@@ -132,7 +132,7 @@ pub fn a_partly_delivered_item_is_settled() {
 pub fn a_leaving_node_hands_new_items_back() {
     let mut node = Delivery::new(1000, 1);
     let item = ItemId {
-        message: mail::Ulid::from_parts(1, 1),
+        message: message::Ulid::from_parts(1, 1),
         number: 0,
     };
     assert_eq!(

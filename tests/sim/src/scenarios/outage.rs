@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use leader::{Outgoing, RouteAction};
-use mail::Ulid;
+use message::Ulid;
 use proto::v1;
 use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mail::{MessageDsn, Notify, RecipientDsn, ReturnContent, Ulid};
+use message::{MessageDsn, Notify, RecipientDsn, ReturnContent, Ulid};
 use queue::{Command, MessageFacts, Owner, RecipientResult};
 
 use super::shard::{CONTENT, NOTICE_SECONDS, Shard, message, reply};

@@ -9,7 +9,7 @@ use leader::{
     AppendKind, BodyCache, Environment, Leader, LeaderConfig, LeaderContext, LeaderOutput,
     Outgoing, Policy, ReportSettings, Streams,
 };
-use mail::Ulid;
+use message::Ulid;
 use proto::v1;
 use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
@@ -260,7 +260,7 @@ pub fn message(items: usize, recipients: usize) -> MessageFacts {
     let item = |number: usize| {
         let domain = format!("d{number}.example");
         ItemFacts {
-            destination: mail::Destination::from_canonical(domain.as_str()),
+            destination: message::Destination::from_canonical(domain.as_str()),
             recipients: (0..recipients)
                 .map(|n| format!("r{n}@{domain}").into())
                 .collect(),
@@ -277,7 +277,7 @@ pub fn message(items: usize, recipients: usize) -> MessageFacts {
         return_path: "sender@shop.example".into(),
         items: (0..items).map(item).collect(),
         size: body().len() as u64,
-        digest: mail::Digest::compute(&body()),
+        digest: message::Digest::compute(&body()),
         head: None,
         header_size: HEADER.len() as u32,
         eight_bit: false,

@@ -9,10 +9,10 @@ fn may_wait(message_bytes: u64, expired: u64, steps: u64) -> bool {
     let mut world = World::new(1, Profile::Calm, Planted::default(), false);
     world.knobs.limits.message_bytes = message_bytes;
     let item = ItemId {
-        message: mail::Ulid::from_parts(1, 1),
+        message: message::Ulid::from_parts(1, 1),
         number: 0,
     };
-    let destination = mail::Destination::from_canonical("example.org");
+    let destination = message::Destination::from_canonical("example.org");
     let key = DueKey::new(item, &"bulk".into(), &destination, 0, Timestamp(0));
     world.model.rows.due().put(key, ());
     // Expiries from before the item became first do not count.

@@ -12,7 +12,7 @@ use events::Kind::{self, Accepted, Bounced, Deferred, Delivered, Expired, Gap, R
 use events::{Detail, Event, EventId, Filter, Ledger};
 use harness::process::{Cluster, Spec, size};
 use harness::queue::wall_ms;
-use mail::Ulid;
+use message::Ulid;
 use proto::v1::{AdminAction, ItemFilter, ItemSummary};
 use rpc::QueueClient;
 use rpc::client::HISTORY_EVENTS_MAX;

@@ -1,5 +1,5 @@
 //! Fake providers that behave as Gmail, Microsoft, Yahoo and Orange are known to. The reply texts
-//! and their sources are with the built-in provider data in `crates/resource/src/pacing`.
+//! and their sources are with the built-in provider data in `crates/cluster/resource/src/pacing`.
 //!
 //! None of the four publishes a rate, so all rates and bursts here are assumed, as are all
 //! connection limits but Orange's. Where no penalty duration is published, none is modelled: a

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use events::{Counts, Detail, Dimension, Event, EventId, Filter, Kind, ReportQuery, Table};
-use mail::Ulid;
+use message::Ulid;
 use rpc::CallError;
 use rpc::client::{HISTORY_EVENTS_MAX, HistoryClient};
 

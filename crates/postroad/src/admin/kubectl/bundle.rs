@@ -151,7 +151,7 @@ impl Collector<'_> {
     /// Redacts and appends a file. All content must go through this method.
     fn add(&mut self, file: &str, content: Result<String, Failure>) -> io::Result<()> {
         let text = match content {
-            Ok(text) => mail::escape::lines(&redact::file(&text)).into_owned(),
+            Ok(text) => message::escape::lines(&redact::file(&text)).into_owned(),
             Err(failure) => {
                 self.missing.push(format!("{file}: {failure}"));
                 return Ok(());

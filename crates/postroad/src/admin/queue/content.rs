@@ -79,7 +79,7 @@ impl Escaper {
 fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for part in bytes.utf8_chunks() {
-        text.push_str(&mail::escape::lines(&part.valid().replace("\r\n", "\n")));
+        text.push_str(&message::escape::lines(&part.valid().replace("\r\n", "\n")));
         for byte in part.invalid() {
             let _ = write!(text, "\\x{byte:02x}");
         }

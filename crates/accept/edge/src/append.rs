@@ -1,0 +1,421 @@
+//! Streams a message to the queue; 250 only after the outcome.
+//!
+//! ```text
+//! begin ── push, push … ── finish
+//!            │               ├─ the whole is at most 1 MiB: one AppendMessage with the body in it
+//!            └─ a full chunk,│
+//!               2 min, or     └─ else: AppendMessage that names how many chunks went before it
+//!               memory short: AppendChunk
+//! ```
+//!
+//! A message has a bounded number of chunks, so they may be as small as time and memory want only at first: see [`ChunkSizes`].
+//!
+//! The trace header, and above it the results of checks, are put before the content. They go with the final dot, apart from the content,
+//! where the queue keeps heads apart (since version 4 of its state machine); before, they lead the first chunk.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::BytesMut;
+use message::trace::{Protocol, Received};
+use message::{Envelope, Notify, Reply, Ulid};
+use policy::Admission;
+use proto::v1::MessageFacts;
+use rpc::client::{APPEND_DEADLINE, AppendResult, QueueClient};
+use smtp::server::Commit;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+
+pub use crate::append_core::CHUNK_BYTES_MAX;
+pub(crate) use crate::append_core::Outcome;
+use crate::append_core::{
+    Outgoing, Placement, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection, outcome,
+};
+use crate::append_request::{self, RequiredExtensions};
+use crate::chunk_sizes::ChunkSizes;
+use crate::held::BufferBudget;
+use crate::inspect::Inspection;
+use crate::memory::{MemoryBudget, MemoryReservation};
+use crate::shard_runs::ShardRuns;
+use crate::submitted::Header;
+use crate::tls::NegotiatedTls;
+
+/// Multiplier on the flush delay for a chunk below the minimum size. The result is eight minutes,
+/// under the ten after which the queue considers an upload abandoned.
+const SMALL_CHUNK_DELAY_FACTOR: u32 = 4;
+
+/// The shared state that an edge node needs to append messages to the queue.
+#[derive(Clone)]
+pub(crate) struct Appender {
+    pub queue: QueueClient,
+    pub memory: MemoryBudget,
+    pub holdable: BufferBudget,
+    /// Name of this node.
+    pub node: Arc<str>,
+    pub chunk_after: Duration,
+    pub runs: ShardRuns,
+}
+
+/// The SMTP client that a message comes from.
+#[derive(Clone, Debug)]
+pub(crate) struct Client {
+    pub address: IpAddr,
+    pub helo: String,
+    pub protocol: Protocol,
+    pub listener: Arc<str>,
+    /// The negotiated TLS parameters, or `None` for plaintext.
+    pub tls: Option<NegotiatedTls>,
+    /// The host name with which this server greeted the client. Also used in the `Received` field.
+    pub server_name: Arc<str>,
+    /// Whether the client may relay, in which case its messages get submission fix-ups.
+    pub is_submitter: bool,
+}
+
+/// A message that is being received and streamed to the queue.
+pub(crate) struct IncomingMessage {
+    pub(crate) appender: Appender,
+    envelope: Arc<Envelope>,
+    /// The admission decision for each recipient.
+    admissions: Vec<Admission>,
+    client: Client,
+    arrived_ms: u64,
+    pub(crate) header: Header,
+    /// The content inspection, or `None` if the content is not inspected.
+    pub(crate) inspection: Option<Box<Inspection>>,
+    /// Tracks what was sent to the queue, and builds the remaining requests.
+    outgoing: Outgoing,
+    /// Buffered content not yet sent to the queue.
+    buffer: BytesMut,
+    reservation: MemoryReservation,
+    since: Instant,
+    chunk_sizes: ChunkSizes,
+    /// The chunk upload in progress. Only one runs at a time, because the queue stores chunks in
+    /// sequence.
+    in_flight: Option<JoinHandle<AppendResult>>,
+    /// Whether the queue accepted the message, so that there are no chunks to abandon.
+    queued: bool,
+    /// The rejection, once the message has failed. Later content is discarded, because the reply
+    /// can only be sent after the final dot.
+    failed: Option<(Reply, &'static str)>,
+}
+
+impl Drop for IncomingMessage {
+    /// Tells the queue to abandon the upload if the client left or the message was rejected. Sent
+    /// once, after the last chunk; if it is lost, the upload times out instead.
+    fn drop(&mut self) {
+        let Some((place, abandon)) = self.outgoing.abandon().filter(|_| !self.queued) else {
+            return;
+        };
+        let (queue, runtime) = (self.appender.queue.clone(), Handle::try_current());
+        let Ok(runtime) = runtime else { return };
+        let in_flight = self.in_flight.take();
+        runtime.spawn(async move {
+            if let Some(task) = in_flight {
+                let _ = task.await;
+            }
+            queue.append(place.shard, abandon).await;
+        });
+    }
+}
+
+impl Appender {
+    /// Returns whether the queue supports split messages: recipients of several tenants, separately
+    /// stored prepended fields, and DSN parameters.
+    pub fn supports_split_messages(&self) -> bool {
+        self.queue.view().state_machine() >= SPLIT_MESSAGES_MIN_VERSION
+    }
+
+    /// Starts receiving the content for `envelope`, of at most `bytes_max` bytes.
+    pub fn begin(
+        &self,
+        envelope: Arc<Envelope>,
+        admissions: Vec<Admission>,
+        client: Client,
+        bytes_max: u64,
+    ) -> IncomingMessage {
+        let arrived_ms = unix_millis();
+        let tls = client.tls.as_ref();
+        let tls = tls.map(|tls| format!("{} {}", tls.version, tls.cipher));
+        let trace = Received {
+            helo: &client.helo,
+            client: client.address,
+            client_name: None,
+            by: &client.server_name,
+            protocol: client.protocol,
+            tls: tls.as_deref(),
+            id: "",
+            recipients: &envelope.recipients,
+            unix_millis: arrived_ms,
+        };
+        let (outgoing, leading) = Outgoing::new(trace, self.supports_split_messages());
+        let header = match client.is_submitter {
+            true => Header::submitted(&envelope, &client.server_name, arrived_ms),
+            false => Header::Passthrough,
+        };
+        let mut buffer = BytesMut::with_capacity(crate::memory::ALLOCATION_UNIT);
+        buffer.extend_from_slice(&leading);
+        let bytes_max = bytes_max.saturating_add(outgoing.trace_bytes() as u64);
+        IncomingMessage {
+            appender: self.clone(),
+            envelope,
+            admissions,
+            client,
+            arrived_ms,
+            header,
+            inspection: None,
+            outgoing,
+            buffer,
+            reservation: self.memory.share(),
+            since: Instant::now(),
+            chunk_sizes: ChunkSizes::new(bytes_max),
+            in_flight: None,
+            queued: false,
+            failed: None,
+        }
+    }
+}
+
+impl IncomingMessage {
+    /// Buffers content. Applies backpressure by waiting while the node's memory is exhausted or a
+    /// chunk is in flight.
+    pub(crate) async fn buffer_content(&mut self, mut content: &[u8]) {
+        while !content.is_empty() && self.failed.is_none() {
+            if self.buffer.len() >= CHUNK_BYTES_MAX {
+                self.send_chunk().await;
+                continue;
+            }
+            let mut part = content.len().min(CHUNK_BYTES_MAX - self.buffer.len());
+            let least = self.chunk_sizes.min_size();
+            // Never wait for memory while holding a reservation, to avoid a deadlock.
+            if self.buffer.is_empty() {
+                let wanted = part.max(least);
+                if !self.reservation.try_grow(wanted) {
+                    self.reservation.grow(wanted).await;
+                }
+            } else if !self.reservation.try_grow(self.buffer.len() + part) {
+                if self.buffer.len() < least {
+                    // This much was reserved when the chunk began.
+                    part = part.min(least - self.buffer.len());
+                } else if self.buffer.len() > self.outgoing.prefix_len()
+                    || self.outgoing.is_upload()
+                {
+                    self.send_chunk().await;
+                    continue;
+                } else {
+                    self.reservation.grow(self.buffer.len() + part).await;
+                }
+            }
+            self.buffer.extend_from_slice(&content[..part]);
+            content = &content[part..];
+        }
+    }
+
+    /// Returns whether the queue supported split messages when this message began.
+    pub fn supports_split_messages(&self) -> bool {
+        self.outgoing.has_head()
+    }
+
+    /// Puts fields above the trace header: see [`Outgoing::prepend`].
+    pub fn prepend(&mut self, fields: &[u8]) {
+        self.outgoing.prepend(fields, &mut self.buffer);
+    }
+
+    /// Disables DSNs from this relay and from DSN-aware next hops, because the sender is probably
+    /// forged (RFC 3461 section 4.1). The return path stays visible to the recipient.
+    pub fn suppress_dsns(&mut self) {
+        if !self.supports_split_messages() {
+            return;
+        }
+        let envelope = Arc::make_mut(&mut self.envelope);
+        for number in 0..envelope.recipients.len() {
+            envelope.recipient_dsn.entry(number).or_default().notify = Some(Notify::default());
+        }
+    }
+
+    /// Returns whether the message has already failed and will be rejected.
+    pub fn has_failed(&self) -> bool {
+        self.failed.is_some()
+    }
+
+    /// Returns the envelope that will be sent to the queue.
+    pub fn envelope(&self) -> &Envelope {
+        &self.envelope
+    }
+
+    /// Replaces the admissions, one for each recipient.
+    pub fn set_admissions(&mut self, admissions: Vec<Admission>) {
+        self.admissions = admissions;
+    }
+
+    /// Queues all of the message's items on hold. Requires
+    /// [`IncomingMessage::supports_split_messages`].
+    pub fn hold(&mut self, reason: &str) {
+        let reason: Arc<str> = reason.into();
+        for admission in &mut self.admissions {
+            admission.hold = Some(reason.clone());
+        }
+    }
+
+    /// Returns when to flush a partial chunk to the queue, or to recheck content that is held in
+    /// memory.
+    pub fn flush_deadline(&self) -> Option<Instant> {
+        if let Some(held) = self.held() {
+            return Some(held.last_check() + self.appender.chunk_after);
+        }
+        let waiting = self.failed.is_none() && !self.buffer.is_empty();
+        let delay = match self.buffer.len() < self.chunk_sizes.min_size() {
+            true => self.appender.chunk_after * SMALL_CHUNK_DELAY_FACTOR,
+            false => self.appender.chunk_after,
+        };
+        waiting.then(|| self.since + delay)
+    }
+
+    /// Flushes the buffered content if its deadline has passed.
+    pub async fn flush_if_due(&mut self, now: Instant) {
+        if self.flush_deadline().is_none_or(|due| due > now) {
+            return;
+        }
+        match self.held().is_some() {
+            true => self.defer_if_stalled(now),
+            false => self.send_chunk().await,
+        }
+    }
+
+    /// Appends the message with `priority` after the final dot, and returns the outcome.
+    pub async fn finish(mut self, commit: &Commit, priority: i8) -> Outcome {
+        if !self.outgoing.fits_single_request(self.buffer.len()) {
+            if !self.buffer.is_empty() {
+                self.send_chunk().await;
+            }
+            self.await_in_flight_chunk().await;
+        }
+        if let Some((reply, reason)) = self.failed.take() {
+            return Outcome::Refused(self.upload_id(), reply, reason);
+        }
+        let Some(place) = self.assign_id_and_shard(true).await else {
+            return Outcome::Refused(None, Reply::queue_unreachable(), "unreachable");
+        };
+        let facts = self.facts(place.id, commit, priority);
+        let content = std::mem::take(&mut self.buffer).freeze();
+        let append = self.outgoing.finish(facts, content);
+        let result = self.appender.queue.append(place.shard, append).await;
+        let outcome = outcome(place.id, result);
+        self.queued = matches!(outcome, Outcome::Queued(_));
+        outcome
+    }
+
+    /// Returns the message ID, if one has been assigned.
+    pub fn id(&self) -> Option<Ulid> {
+        self.outgoing.placement().map(|place| place.id)
+    }
+
+    /// Returns the message ID if chunks have been sent to the queue.
+    fn upload_id(&self) -> Option<Ulid> {
+        let place = self.outgoing.placement();
+        place
+            .filter(|_| self.outgoing.is_upload())
+            .map(|place| place.id)
+    }
+
+    /// Sends the buffered content as the next chunk, once the previous chunk is stored.
+    async fn send_chunk(&mut self) {
+        self.await_in_flight_chunk().await;
+        self.since = Instant::now();
+        if self.failed.is_some() || self.buffer.is_empty() {
+            return;
+        }
+        let Some(place) = self.assign_id().await else {
+            return self.fail(Reply::queue_unreachable(), "unreachable");
+        };
+        let data = std::mem::take(&mut self.buffer).freeze();
+        self.chunk_sizes.cut(data.len());
+        let chunk = self.outgoing.chunk(place, data);
+        let queue = self.appender.queue.clone();
+        let share = std::mem::replace(&mut self.reservation, self.appender.memory.share());
+        self.in_flight = Some(tokio::spawn(async move {
+            let result = queue.append(place.shard, chunk).await;
+            drop(share);
+            result
+        }));
+    }
+
+    /// Waits for the in-flight chunk, and fails the message if the queue rejected it.
+    async fn await_in_flight_chunk(&mut self) {
+        let Some(task) = self.in_flight.take() else {
+            return;
+        };
+        let refused = match task.await {
+            Ok(result) => chunk_rejection(result),
+            Err(error) => {
+                tracing::error!(%error, "the task that sends a chunk ended; the message is refused");
+                Some((Reply::try_again(), "error"))
+            }
+        };
+        if let Some((reply, reason)) = refused {
+            self.fail(reply, reason);
+        }
+    }
+
+    /// Marks the message as failed with `reply`, and frees its buffers.
+    pub(crate) fn fail(&mut self, reply: Reply, reason: &'static str) {
+        self.failed = Some((reply, reason));
+        self.inspection = None;
+        if matches!(self.header, Header::Collecting(..)) {
+            self.header = Header::Passthrough;
+        }
+        self.buffer = BytesMut::new();
+        self.reservation = self.appender.memory.share();
+    }
+
+    /// Assigns the message ID on first use. The ID fixes the shard, so the shard count must be
+    /// known. Returns `None` if no queue node reported it in time.
+    pub async fn assign_id(&mut self) -> Option<Placement> {
+        self.assign_id_and_shard(false).await
+    }
+
+    /// Assigns the message ID. Only single-request messages join a run of messages on one shard,
+    /// because uploads would share that shard's upload limit.
+    async fn assign_id_and_shard(&mut self, joins_run: bool) -> Option<Placement> {
+        if let Some(place) = self.outgoing.placement() {
+            return Some(place);
+        }
+        let queue = &self.appender.queue;
+        let mut view = queue.view();
+        if view.shards() == 0 {
+            view = queue.ready(APPEND_DEADLINE).await.ok()?;
+        }
+        let mut random = rand::random();
+        if joins_run {
+            random = self
+                .appender
+                .runs
+                .join(random, view.shards(), Instant::now());
+        }
+        let id = queue.new_message_id(unix_millis(), random);
+        let shard = view.shard_of(id);
+        let place = Placement { id, shard };
+        self.outgoing.assign_id(place, &mut self.buffer);
+        Some(place)
+    }
+
+    fn facts(&self, id: Ulid, commit: &Commit, priority: i8) -> MessageFacts {
+        let header = &commit.header;
+        let needs = RequiredExtensions::from_commit(commit, self.outgoing.trace_is_ascii());
+        let (envelope, admissions) = (&self.envelope, &self.admissions);
+        let mut facts = append_request::message(id, envelope, needs, admissions, rand::random());
+        facts.header_size = (self.outgoing.trace_bytes() + header.size) as u32;
+        facts.arrived_ms = self.arrived_ms;
+        facts.priority = priority.into();
+        let origin = facts.origin.take().unwrap_or_default();
+        let node = &self.appender.node;
+        facts.origin = Some(append_request::origin(origin, &self.client, header, node));
+        facts
+    }
+}
+
+pub(crate) fn unix_millis() -> u64 {
+    SystemTime::now()
+        .duration_since(SystemTime::UNIX_EPOCH)
+        .map_or(0, |since| since.as_millis() as u64)
+}

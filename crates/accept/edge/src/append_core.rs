@@ -1,0 +1,243 @@
+//! I/O-free state of a message being appended to the queue: its id, the chunks already sent, and
+//! the SMTP reply for each outcome. Driven by `append.rs` and by the simulation.
+//!
+//! From state machine version 4, the relay's `Received` field is sent separately, at the final dot.
+//! With older versions it is prepended to the content.
+
+use bytes::{Bytes, BytesMut};
+use message::trace::Received;
+use message::{Digest, Digester, Reply, Ulid};
+use proto::v1::append_request::What;
+use proto::v1::{AppendAbandon, AppendChunk, AppendMessage, HeadDigest, MessageFacts};
+use rpc::client::AppendResult;
+
+pub use crate::append_request::{RequiredExtensions, message};
+
+/// Maximum size in bytes of a chunk, and of a body sent in one request (`AppendChunk` in
+/// `queue.proto`).
+pub const CHUNK_BYTES_MAX: usize = 1 << 20;
+/// First queue state machine version that stores the parts of a message separately.
+pub const SPLIT_MESSAGES_MIN_VERSION: u32 = 4;
+/// Placeholder that the real message id, which has the same length, later overwrites.
+const ID_PLACEHOLDER: &str = "00000000000000000000000000";
+
+/// The result of appending a message to the queue.
+#[derive(Debug)]
+pub enum Outcome {
+    /// A majority of replicas has the message on disk.
+    Queued(Ulid),
+    /// The message was not queued. Holds the reply for the client and a reason label for metrics
+    /// and logs.
+    Refused(Option<Ulid>, Reply, &'static str),
+    /// The message may or may not be queued, so the client must get no reply.
+    Unknown(Ulid),
+}
+
+/// A message id and the shard that it permanently maps to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Placement {
+    /// The message id.
+    pub id: Ulid,
+    /// The shard encoded in the id.
+    pub shard: u32,
+}
+
+/// A message being sent to the queue, possibly in chunks.
+pub struct Outgoing {
+    /// The relay's trace field, if sent separately from the content.
+    head: Option<Vec<u8>>,
+    /// Size of the trace field in bytes.
+    trace_bytes: usize,
+    trace_ascii: bool,
+    /// Offset of the message id in the trace field.
+    id_offset: usize,
+    placement: Option<Placement>,
+    chunks: u32,
+    /// Running digest of the chunks. Boxed because it is large and most messages have no chunks.
+    digester: Option<Box<Digester>>,
+    /// Total bytes sent in chunks.
+    chunked_bytes: u64,
+}
+
+impl Outgoing {
+    /// Returns the new message and the bytes to prepend to its content. `trace` is the relay's
+    /// `Received` field, whose id is filled in later. `separate_head` is true if the queue stores
+    /// that field separately.
+    pub fn new(trace: Received<'_>, separate_head: bool) -> (Outgoing, Vec<u8>) {
+        let id = ID_PLACEHOLDER;
+        let trace = Received { id, ..trace }.compose();
+        let marker = format!(" id {ID_PLACEHOLDER}");
+        // Use the first match: earlier values contain no spaces, but a quoted recipient later on
+        // could contain the marker.
+        let id_offset = trace
+            .windows(marker.len())
+            .position(|w| w == marker.as_bytes())
+            .map_or(0, |at| at + marker.len() - ID_PLACEHOLDER.len());
+        let (trace_bytes, trace_ascii) = (trace.len(), trace.is_ascii());
+        let (head, leading) = match separate_head {
+            true => (Some(trace), Vec::new()),
+            false => (None, trace),
+        };
+        let outgoing = Outgoing {
+            head,
+            trace_bytes,
+            trace_ascii,
+            id_offset,
+            placement: None,
+            chunks: 0,
+            digester: None,
+            chunked_bytes: 0,
+        };
+        (outgoing, leading)
+    }
+
+    /// Inserts `fields` above the relay's trace field (RFC 8601 section 5). If that field is part
+    /// of the buffered `content`, no chunk may have been sent yet.
+    pub fn prepend(&mut self, fields: &[u8], content: &mut BytesMut) {
+        match &mut self.head {
+            Some(head) => *head = [fields, head].concat(),
+            None if fields.is_empty() => {}
+            None => *content = BytesMut::from(&[fields, content].concat()[..]),
+        }
+        self.trace_bytes += fields.len();
+        self.id_offset += fields.len();
+        self.trace_ascii &= fields.is_ascii();
+    }
+
+    /// Returns true if the relay's header fields are sent separately from the content.
+    pub fn has_head(&self) -> bool {
+        self.head.is_some()
+    }
+
+    /// Returns the size of the relay's trace field in bytes.
+    pub fn trace_bytes(&self) -> usize {
+        self.trace_bytes
+    }
+
+    /// Returns true if the relay's trace field is pure ASCII.
+    pub fn trace_is_ascii(&self) -> bool {
+        self.trace_ascii
+    }
+
+    /// Returns the number of bytes that the relay prepended to the client's content.
+    pub fn prefix_len(&self) -> usize {
+        match self.head {
+            Some(_) => 0,
+            None => self.trace_bytes,
+        }
+    }
+
+    /// Returns the message's id and shard, once assigned.
+    pub fn placement(&self) -> Option<Placement> {
+        self.placement
+    }
+
+    /// Returns true if at least one chunk was sent.
+    pub fn is_upload(&self) -> bool {
+        self.chunks > 0
+    }
+
+    /// Returns true if no chunk was sent and content of the given size fits in one request.
+    pub fn fits_single_request(&self, content_len: usize) -> bool {
+        !self.is_upload() && content_len + self.head_bytes() <= CHUNK_BYTES_MAX
+    }
+
+    fn head_bytes(&self) -> usize {
+        self.head.as_ref().map_or(0, Vec::len)
+    }
+
+    /// Assigns the message id and writes it into the trace field, which may be in the buffered
+    /// `content`. Call once, before sending anything.
+    pub fn assign_id(&mut self, place: Placement, content: &mut [u8]) {
+        self.placement = Some(place);
+        let trace = match &mut self.head {
+            Some(head) => &mut head[..],
+            None => content,
+        };
+        if let Some(room) = trace.get_mut(self.id_offset..self.id_offset + ID_PLACEHOLDER.len()) {
+            room.copy_from_slice(place.id.to_string().as_bytes());
+        }
+    }
+
+    /// Builds the request for the next chunk. The queue must have stored the previous chunk.
+    pub fn chunk(&mut self, place: Placement, data: Bytes) -> What {
+        self.digester.get_or_insert_default().update(&data);
+        self.chunked_bytes += data.len() as u64;
+        let seq = self.chunks;
+        self.chunks += 1;
+        let message = proto::ulid_bytes(place.id);
+        What::Chunk(AppendChunk { message, seq, data })
+    }
+
+    /// Builds the final request, which creates the message. `content` is the whole content, or
+    /// empty if chunks were sent.
+    pub fn finish(&self, mut facts: MessageFacts, content: Bytes) -> What {
+        let head = self.head.as_deref().unwrap_or_default();
+        if !head.is_empty() {
+            facts.head = Some(HeadDigest {
+                size: head.len() as u32,
+                digest: Bytes::copy_from_slice(&Digest::compute(head).0),
+            });
+        }
+        let (content_len, digest, body) = match &self.digester {
+            Some(digester) => {
+                facts.chunks = self.chunks;
+                let head = Bytes::copy_from_slice(head);
+                (self.chunked_bytes, digester.finish(), head)
+            }
+            None => {
+                let body = match head.is_empty() {
+                    true => content.clone(),
+                    false => [head, &content].concat().into(),
+                };
+                (content.len() as u64, Digest::compute(&content), body)
+            }
+        };
+        facts.size = content_len + head.len() as u64;
+        facts.digest = Bytes::copy_from_slice(&digest.0);
+        let facts = Some(facts);
+        What::Append(AppendMessage { facts, body })
+    }
+
+    /// Builds the request that aborts a chunked upload, so the queue can drop the chunks before
+    /// they expire.
+    pub fn abandon(&self) -> Option<(Placement, What)> {
+        let place = self.placement.filter(|_| self.is_upload())?;
+        let message = proto::ulid_bytes(place.id);
+        Some((place, What::Abandon(AppendAbandon { message })))
+    }
+}
+
+/// Maps the result of the final, idempotent append request to the outcome for the client.
+pub fn outcome(id: Ulid, result: AppendResult) -> Outcome {
+    match result {
+        AppendResult::Created | AppendResult::AlreadyQueued => Outcome::Queued(id),
+        AppendResult::GaveUp { unknown: true } => Outcome::Unknown(id),
+        other => {
+            let (reply, reason) = chunk_rejection(other).unwrap_or((Reply::try_again(), "error"));
+            Outcome::Refused(Some(id), reply, reason)
+        }
+    }
+}
+
+/// Returns the reply and reason label if a chunk was not stored. A chunk alone creates no message,
+/// so an unknown result can safely be reported as a failure.
+pub fn chunk_rejection(result: AppendResult) -> Option<(Reply, &'static str)> {
+    match result {
+        AppendResult::ChunkStored => None,
+        AppendResult::Full => Some((Reply::queue_full(), "full")),
+        AppendResult::GaveUp { .. } => Some((Reply::queue_unreachable(), "unreachable")),
+        AppendResult::Stale => Some((Reply::try_again(), "stale")),
+        AppendResult::UploadGone => Some((Reply::try_again(), "upload_gone")),
+        AppendResult::Conflict => {
+            tracing::error!(
+                "the queue holds another message under a fresh id: a bug or an attack; the message was refused"
+            );
+            Some((Reply::try_again(), "conflict"))
+        }
+        other => {
+            tracing::error!(answer = ?other, "the queue does not understand this edge; compare their versions");
+            Some((Reply::try_again(), "invalid"))
+        }
+    }
+}

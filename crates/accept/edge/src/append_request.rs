@@ -1,0 +1,323 @@
+//! Converts a message's envelope and origin to the metadata of an append request.
+
+use std::collections::HashMap;
+
+use message::header::HeaderSummary;
+use message::{Envelope, Mailbox, RecipientDsn, ReversePath, Ulid};
+use policy::Admission;
+use proto::v1::{ItemFacts, MessageFacts, Origin, Owner, RecipientFacts};
+use smtp::server::Commit;
+
+use crate::append::Client;
+
+/// Maximum recipients per queue item: the number that every next hop must accept in one transaction
+/// (RFC 5321 section 4.5.3.1.8).
+const ITEM_RECIPIENTS_MAX: usize = 100;
+/// Maximum size of a message's metadata in bytes. A log entry's context holds 256 KiB, and the
+/// leader adds to it.
+const FACTS_BYTES_MAX: usize = 240 << 10;
+/// Bytes reserved for metadata other than recipients: return path, origin and names, each bounded
+/// by RFC 5321 or the schema.
+const FACTS_BYTES_FIXED: usize = 8 << 10;
+/// Encoding overhead in bytes per recipient or item: two tags with lengths of up to three bytes.
+const FRAMING_BYTES: usize = 8;
+
+/// Maximum length in bytes of a hold reason that the queue accepts.
+const HOLD_BYTES_MAX: usize = 200;
+/// Bytes of a hold reason that always fit in the slack of a recipient's size estimate.
+const HOLD_BYTES_MIN: usize = 4;
+
+const _: () = assert!(FACTS_BYTES_FIXED < FACTS_BYTES_MAX);
+
+/// Bytes still available in the log entry for a transaction's recipients.
+#[derive(Debug)]
+pub(crate) struct RecipientBudget(usize);
+
+impl Default for RecipientBudget {
+    fn default() -> RecipientBudget {
+        RecipientBudget(FACTS_BYTES_MAX - FACTS_BYTES_FIXED)
+    }
+}
+
+impl RecipientBudget {
+    /// Reserves space for a recipient, or returns false if it does not fit. Counts each recipient
+    /// as a separate queue item, so the estimate is never too small.
+    pub fn try_reserve(
+        &mut self,
+        recipient: &Mailbox,
+        admission: &Admission,
+        dsn: &RecipientDsn,
+    ) -> bool {
+        let address = recipient.byte_len();
+        let principal = admission.principal.as_ref().map_or(0, |name| name.len());
+        let owner = admission.tenant.len() + admission.class.len() + principal;
+        let hold = admission.hold.as_ref().map_or(0, |reason| reason.len());
+        let size = 2 * address + owner + hold + dsn.original.len() + 8 * FRAMING_BYTES;
+        match self.0.checked_sub(size) {
+            Some(left) => self.0 = left,
+            None => return false,
+        }
+        true
+    }
+
+    /// Truncates a hold reason so that one copy per recipient fits in the remaining space.
+    pub fn truncate_hold_reason<'a>(&self, reason: &'a str, recipients: usize) -> &'a str {
+        let max_len = (self.0 / recipients.max(1)).clamp(HOLD_BYTES_MIN, HOLD_BYTES_MAX);
+        &reason[..reason.floor_char_boundary(max_len)]
+    }
+}
+
+/// The SMTP extensions that a message requires of the next hop. The client's declaration is not
+/// enough to tell: many clients declare 8BITMIME and SMTPUTF8 for plain ASCII, which any host
+/// accepts (RFC 6152 section 3, RFC 6531 section 3.2).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RequiredExtensions {
+    /// 8BITMIME: the message contains non-ASCII bytes.
+    eight_bit: bool,
+    /// SMTPUTF8: the header contains non-ASCII bytes. Addresses are checked separately for each
+    /// queue item.
+    smtputf8: bool,
+}
+
+impl RequiredExtensions {
+    /// Determines the required extensions. `trace_ascii` is true if the relay's trace field is pure
+    /// ASCII.
+    pub fn from_commit(commit: &Commit, trace_ascii: bool) -> RequiredExtensions {
+        RequiredExtensions {
+            eight_bit: commit.eight_bit || !trace_ascii,
+            // If the client did not declare SMTPUTF8, treat a non-ASCII header as plain 8-bit data.
+            smtputf8: commit.envelope.smtputf8 && (commit.header.eight_bit || !trace_ascii),
+        }
+    }
+}
+
+/// Builds a message's metadata, except for body size and digest. `admissions` has one entry per
+/// recipient; the first also applies to the message. `trace` is random data for a new trace id.
+pub fn message(
+    id: Ulid,
+    envelope: &Envelope,
+    needs: RequiredExtensions,
+    admissions: &[Admission],
+    trace: [u64; 3],
+) -> MessageFacts {
+    let admission = admissions.first().cloned().unwrap_or_default();
+    MessageFacts {
+        message: proto::ulid_bytes(id),
+        tenant: admission.tenant.as_ref().into(),
+        class: admission.class.as_ref().into(),
+        return_path: match &envelope.return_path {
+            ReversePath::Null => String::new(),
+            ReversePath::Mailbox(mailbox) => String::from(mailbox),
+        },
+        items: items(envelope, admissions),
+        eight_bit: needs.eight_bit,
+        smtputf8: needs.smtputf8,
+        origin: Some(Origin {
+            principal: admission.principal.as_deref().unwrap_or_default().into(),
+            ..Origin::default()
+        }),
+        trace_context: trace_context(trace),
+        dsn: (!envelope.dsn.is_empty()).then(|| (&envelope.dsn).into()),
+        ..MessageFacts::default()
+    }
+}
+
+/// Adds the client's details to the partly filled origin `base`.
+pub(crate) fn origin(base: Origin, client: &Client, header: &HeaderSummary, node: &str) -> Origin {
+    let tls = client.tls.as_ref();
+    Origin {
+        message_id: header.message_id.clone().unwrap_or_default(),
+        client_address: client.address.to_string(),
+        helo: client.helo.clone(),
+        listener: client.listener.as_ref().into(),
+        edge: node.into(),
+        tls_version: tls.map_or_else(String::new, |tls| tls.version.into()),
+        tls_cipher: tls.map_or_else(String::new, |tls| tls.cipher.clone()),
+        ..base
+    }
+}
+
+/// Groups recipients into one queue item per destination and owner, in order of first appearance,
+/// with at most 100 recipients each.
+fn items(envelope: &Envelope, admissions: &[Admission]) -> Vec<ItemFacts> {
+    let mut items: Vec<ItemFacts> = Vec::new();
+    let mut open: HashMap<(message::Destination, Option<&Admission>), usize> = HashMap::new();
+    for (number, recipient) in envelope.recipients.iter().enumerate() {
+        let destination = recipient.destination();
+        let own = admissions.get(number).filter(|own| **own != admissions[0]);
+        let fact = RecipientFacts {
+            address: String::from(recipient),
+            dsn: envelope.recipient_dsn.get(&number).map(Into::into),
+        };
+        let place = (destination, own);
+        let hold = admissions.get(number).and_then(|own| own.hold.as_deref());
+        let hold = hold.unwrap_or_default();
+        match open.get(&place) {
+            Some(&n) if items[n].recipients.len() < ITEM_RECIPIENTS_MAX => {
+                items[n].recipients.push(fact)
+            }
+            _ => {
+                items.push(ItemFacts {
+                    destination: place.0.as_str().into(),
+                    recipients: vec![fact],
+                    owner: own.map(owner).filter(|own| *own != owner(&admissions[0])),
+                    hold: hold.into(),
+                });
+                open.insert(place, items.len() - 1);
+            }
+        }
+    }
+    items
+}
+
+fn owner(admission: &Admission) -> Owner {
+    Owner {
+        tenant: admission.tenant.as_ref().into(),
+        class: admission.class.as_ref().into(),
+        principal: admission.principal.as_deref().unwrap_or_default().into(),
+    }
+}
+
+/// Formats a W3C `traceparent` for a new, unsampled trace.
+fn trace_context([high, low, span]: [u64; 3]) -> String {
+    // The all-zero ids mean "invalid" (Trace Context section 3.2.2).
+    format!("00-{high:016x}{:016x}-{:016x}-00", low.max(1), span.max(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mailboxes(addresses: impl IntoIterator<Item = String>) -> Vec<Mailbox> {
+        addresses
+            .into_iter()
+            .map(|text| Mailbox::parse(&text, false).unwrap())
+            .collect()
+    }
+
+    #[test]
+    fn required_extensions_depend_on_content() {
+        let needs = |declared: (bool, bool), content: bool, header: bool, trace_ascii: bool| {
+            let mut envelope = Envelope::new(ReversePath::Null);
+            (envelope.eight_bit, envelope.smtputf8) = declared;
+            let commit = Commit {
+                envelope: envelope.into(),
+                size: 0,
+                eight_bit: content,
+                header: HeaderSummary {
+                    eight_bit: header,
+                    ..HeaderSummary::default()
+                },
+            };
+            let needs = RequiredExtensions::from_commit(&commit, trace_ascii);
+            (needs.eight_bit, needs.smtputf8)
+        };
+        let (nothing, all) = ((false, false), (true, true));
+        assert_eq!(needs(all, false, false, true), (false, false), "all ASCII");
+        assert_eq!(needs(all, true, false, true), (true, false), "in the body");
+        assert_eq!(needs(all, true, true, true), (true, true), "in the header");
+        assert_eq!(
+            needs(all, false, false, false),
+            (true, true),
+            "in our field"
+        );
+        assert_eq!(
+            needs(nothing, true, true, true),
+            (true, false),
+            "undeclared"
+        );
+    }
+
+    #[test]
+    fn recipients_become_one_item_a_destination_split_at_a_hundred() {
+        let addresses =
+            (0..150).flat_map(|n| [format!("u{n}@a.example"), format!("u{n}@[192.0.2.1]")]);
+        let mut envelope = Envelope::new(ReversePath::Null);
+        envelope.recipients = mailboxes(addresses);
+        let admissions = vec![admission("a"); envelope.recipients.len()];
+        let items = items(&envelope, &admissions);
+        let shape: Vec<(&str, usize)> = items
+            .iter()
+            .map(|i| (i.destination.as_str(), i.recipients.len()))
+            .collect();
+        assert_eq!(
+            shape,
+            [
+                ("a.example", 100),
+                ("[192.0.2.1]", 100),
+                ("a.example", 50),
+                ("[192.0.2.1]", 50)
+            ]
+        );
+        assert_eq!(items[2].recipients[0].address, "u100@a.example");
+        assert!(items.iter().all(|item| item.owner.is_none()));
+    }
+
+    fn admission(tenant: &str) -> Admission {
+        Admission {
+            tenant: tenant.into(),
+            class: "c".into(),
+            principal: None,
+            hold: None,
+        }
+    }
+
+    #[test]
+    fn item_has_owner_only_if_it_differs_from_message() {
+        let mut envelope = Envelope::new(ReversePath::Null);
+        let addresses = ["a@a.example", "b@b.example", "c@a.example", "d@b.example"];
+        envelope.recipients = mailboxes(addresses.map(String::from));
+        let admissions = ["x", "y", "y", "y"].map(admission);
+        let items = items(&envelope, &admissions);
+        let tenant = |item: &ItemFacts| item.owner.as_ref().map(|owner| owner.tenant.clone());
+        let found: Vec<_> = items
+            .iter()
+            .map(|i| (i.recipients.len(), tenant(i)))
+            .collect();
+        let other = Some("y".to_owned());
+        assert_eq!(found, [(1, None), (2, other.clone()), (1, other)]);
+    }
+
+    #[test]
+    fn recipient_estimate_is_at_least_encoded_size() {
+        use prost::Message;
+        let mut room = RecipientBudget::default();
+        let long = |n: usize| format!("{n:064}@{}.example", ["x"; 90].join("."));
+        let mut taken = Vec::new();
+        let mut envelope = Envelope::new(ReversePath::Null);
+        let dsn = RecipientDsn {
+            notify: message::Notify::parse("SUCCESS,FAILURE,DELAY"),
+            original: format!("rfc822;{}", "x".repeat(480)),
+        };
+        let admission = |n: usize| Admission {
+            tenant: format!("{n:063}").into(),
+            class: "c".repeat(63).into(),
+            principal: Some("p".repeat(255).into()),
+            hold: None,
+        };
+        let mut admissions = Vec::new();
+        while room.try_reserve(
+            &Mailbox::parse(&long(taken.len()), false).unwrap(),
+            &admission(taken.len()),
+            &dsn,
+        ) {
+            admissions.push(admission(taken.len()));
+            envelope.recipient_dsn.insert(taken.len(), dsn.clone());
+            taken.push(long(taken.len()));
+        }
+        assert!(taken.len() > 150, "{}", taken.len());
+        let reason = "r".repeat(300);
+        for admission in &mut admissions {
+            admission.hold = Some(room.truncate_hold_reason(&reason, taken.len()).into());
+        }
+        envelope.recipients = mailboxes(taken);
+        let facts = message(
+            Ulid(1),
+            &envelope,
+            RequiredExtensions::default(),
+            &admissions,
+            [0; 3],
+        );
+        assert!(facts.encoded_len() <= FACTS_BYTES_MAX - FACTS_BYTES_FIXED + 100);
+    }
+}

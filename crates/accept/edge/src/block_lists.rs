@@ -1,0 +1,116 @@
+//! DNS block lists (RFC 5782): looks up a client and builds the rejection or header field for a
+//! listing.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use dns::Resolver;
+use futures::future::join_all;
+use message::Reply;
+use policy::Refusal;
+use resource::{BlockListAction, BlockListSettings};
+use verify::blocklist::{BlockList, Listing};
+
+use crate::outages::Outages;
+
+/// If a zone has more labels than this, its first label is treated as a customer key. Public lists
+/// have three.
+const PUBLIC_LABELS_MAX: usize = 3;
+/// A first label longer than this many bytes is also treated as a customer key.
+const PUBLIC_LABEL_BYTES_MAX: usize = 15;
+
+/// Queries DNS block lists.
+pub(crate) struct BlockLists {
+    resolver: Resolver,
+    outages: Outages,
+}
+
+/// A block list entry that matches the client.
+#[derive(Debug)]
+pub(crate) struct BlockListHit {
+    /// See [`public_name`].
+    pub name: String,
+    action: BlockListAction,
+    client: IpAddr,
+    answer: Ipv4Addr,
+    /// The list's explanation for the entry.
+    text: Option<String>,
+}
+
+impl BlockLists {
+    pub fn new(resolver: Resolver) -> BlockLists {
+        let outages = Outages::default();
+        BlockLists { resolver, outages }
+    }
+
+    /// Queries all lists concurrently. A list that does not answer or fails its control queries
+    /// counts as no match.
+    pub async fn lookup(&self, lists: &[BlockListSettings], client: IpAddr) -> Vec<BlockListHit> {
+        let answers = join_all(lists.iter().map(|list| self.lookup_one(list, client))).await;
+        answers.into_iter().flatten().collect()
+    }
+
+    async fn lookup_one(
+        &self,
+        declared: &BlockListSettings,
+        client: IpAddr,
+    ) -> Option<BlockListHit> {
+        let zone = &*declared.zone;
+        let list = public_name(zone);
+        let block_list = BlockList::new(zone, &declared.answers);
+        let (word, found) = match block_list.check(&self.resolver, client).await {
+            Listing::NotListed => ("not_listed", Ok(None)),
+            Listing::Listed { answer, text } => ("listed", Ok(Some((answer, text)))),
+            Listing::Unknown(reason) => ("unanswered", Err(reason)),
+            Listing::Broken(reason) => ("broken", Err(reason)),
+        };
+        metrics::counter!("postroad_block_list_lookups_total", "list" => list.to_owned(), "answer" => word)
+            .increment(1);
+        match &found {
+            Err(reason) if self.outages.record_failure(zone) => {
+                let reason = reason.replace(zone, list);
+                tracing::warn!(list, why = %reason, "the block list cannot be used, so it refuses and marks nobody");
+            }
+            Ok(_) if self.outages.record_success(zone) => {
+                tracing::info!(list, "the block list works again")
+            }
+            _ => {}
+        }
+        let (answer, text) = found.ok()??;
+        Some(BlockListHit {
+            name: list.to_owned(),
+            action: declared.action,
+            client,
+            answer,
+            text: text.map(|text| text.replace(zone, list)),
+        })
+    }
+}
+
+impl BlockListHit {
+    /// Returns the RCPT rejection if the list's action is to reject.
+    pub fn refusal(&self) -> Option<Refusal> {
+        (self.action == BlockListAction::Reject).then(|| {
+            let mut text = format!("{} is on the block list {}", self.client, self.name);
+            if let Some(explanation) = &self.text {
+                text = format!("{text}: {explanation}");
+            }
+            Refusal::from_reply(Reply::block_listed().with_text(text))
+        })
+    }
+
+    /// Returns the header field added to mail that is accepted despite the listing.
+    pub fn header_field(&self) -> String {
+        let (name, client, answer) = (&self.name, self.client, self.answer);
+        format!("X-Postroad-Block-List: {name}; client={client}; answer={answer}\r\n")
+    }
+}
+
+/// Returns the list's name for replies, header fields, metrics and logs. Strips the customer key
+/// that starts the zone of a paid list.
+fn public_name(zone: &str) -> &str {
+    let is_long = zone.split('.').count() > PUBLIC_LABELS_MAX;
+    match zone.split_once('.') {
+        Some((first, rest)) if is_long || first.len() > PUBLIC_LABEL_BYTES_MAX => rest,
+        _ => zone,
+    }
+}

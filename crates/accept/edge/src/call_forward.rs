@@ -1,0 +1,323 @@
+//! Asks a domain's own mail servers which recipients they have, while the client waits at RCPT. Only targets that the domain declares are
+//! asked, never a host that somebody's DNS names.
+//!
+//! What is not answered in time is taken: a question never costs mail.
+//!
+//! ```text
+//! call_forward/answers.rs     what a reply means and how long it holds (pure)
+//! call_forward/connection.rs  the SMTP side
+//! call_forward/trust.rs       which CA bundles apply
+//! ```
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use dns::Resolver;
+use message::{AddressDetail, Mailbox, Reply};
+use resource::{Catalog, Host, Target};
+use tls_client::{ClientCache, TlsClients};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+mod answers;
+mod connection;
+mod trust;
+
+use crate::lock;
+use answers::{Answer, AnswerCache, CacheKey, Refused};
+use connection::Connection;
+
+/// Maximum concurrent connections to one domain's servers.
+const CONNECTIONS_MAX: usize = 4;
+/// How long an idle connection is kept for reuse.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of server groups above which unused groups are evicted.
+const SERVERS_MAX: usize = 1_000;
+
+/// Verifies recipients by querying their domain's mail servers.
+pub(crate) struct CallForward {
+    resolver: Resolver,
+    /// Timeout for a whole recipient check.
+    time: Duration,
+    tls: ClientCache,
+    answers: Mutex<AnswerCache>,
+    /// In-flight checks. Concurrent checks of the same recipient wait for the first one.
+    in_flight: Mutex<HashMap<CacheKey, Arc<tokio::sync::Mutex<()>>>>,
+    servers: Mutex<HashMap<Arc<[Target]>, Arc<ServerPool>>>,
+}
+
+/// Node settings needed for a recipient check.
+#[derive(Clone, Copy)]
+pub(crate) struct CheckContext<'a> {
+    /// Our hostname for EHLO.
+    pub hostname: &'a str,
+    /// How much of each email address is logged.
+    pub detail: AddressDetail,
+    /// Decides which IP addresses may be connected to.
+    pub catalog: &'a Catalog,
+}
+
+/// Connection pool for a domain's mail servers.
+struct ServerPool {
+    /// The servers are unreachable and the outage has been logged.
+    is_down: AtomicBool,
+    permits: Semaphore,
+    idle: Mutex<IdleConnections>,
+}
+
+#[derive(Default)]
+struct IdleConnections {
+    connections: Vec<Connection>,
+    /// A task is running that closes expired connections.
+    has_reaper: bool,
+}
+
+impl IdleConnections {
+    /// Removes and returns expired connections, and whether any connections remain.
+    fn take_expired(&mut self) -> (Vec<Connection>, bool) {
+        let is_old = |one: &mut Connection| one.last_used.elapsed() >= IDLE_TIMEOUT;
+        let old = self.connections.extract_if(.., is_old).collect();
+        self.has_reaper = !self.connections.is_empty();
+        (old, self.has_reaper)
+    }
+}
+
+impl CallForward {
+    pub fn new(resolver: Resolver, time: Duration, tls: TlsClients) -> CallForward {
+        CallForward {
+            resolver,
+            time,
+            tls: ClientCache::new(tls),
+            answers: Mutex::default(),
+            in_flight: Mutex::default(),
+            servers: Mutex::default(),
+        }
+    }
+
+    /// Checks whether the target servers accept `recipient`.
+    ///
+    /// # Errors
+    /// Fails if the recipient does not exist.
+    pub async fn verify_recipient(
+        &self,
+        targets: &Arc<[Target]>,
+        recipient: &Mailbox,
+        context: CheckContext<'_>,
+    ) -> Result<(), Refused> {
+        // Checking a non-ASCII address would require SMTPUTF8 from the server.
+        if !recipient.is_ascii() {
+            return Ok(());
+        }
+        let subject = (targets.clone(), Some(recipient.clone()));
+        let answer = match self.cached(&subject) {
+            Some(answer) => answer,
+            None => self.query_deduplicated(&subject, recipient, context).await,
+        };
+        match answer {
+            Answer::Refused(refused) => Err(refused),
+            Answer::Accepted | Answer::Unanswered => Ok(()),
+        }
+    }
+
+    fn cached(&self, subject: &CacheKey) -> Option<Answer> {
+        let (answers, now) = (lock(&self.answers), Instant::now());
+        let servers = (subject.0.clone(), None);
+        answers
+            .get(subject, now)
+            .or_else(|| answers.get(&servers, now))
+    }
+
+    async fn query_deduplicated(
+        &self,
+        subject: &CacheKey,
+        recipient: &Mailbox,
+        context: CheckContext<'_>,
+    ) -> Answer {
+        let turn = lock(&self.in_flight)
+            .entry(subject.clone())
+            .or_default()
+            .clone();
+        let asks = turn.lock().await;
+        let answer = match self.cached(subject) {
+            Some(answer) => answer,
+            None => self.query(subject, recipient, context).await,
+        };
+        drop(asks);
+        let mut in_flight = lock(&self.in_flight);
+        // Only the map and this task hold a reference.
+        if Arc::strong_count(&turn) == 2 {
+            in_flight.remove(subject);
+        }
+        answer
+    }
+
+    async fn query(
+        &self,
+        subject: &CacheKey,
+        recipient: &Mailbox,
+        context: CheckContext<'_>,
+    ) -> Answer {
+        let targets = &subject.0;
+        let result = timeout(self.time, self.reply(targets, recipient, context)).await;
+        let result = result.unwrap_or_else(|_| Err(format!("no answer within {:?}", self.time)));
+        let servers = self.servers(targets);
+        let was_down = servers.is_down.swap(result.is_err(), Ordering::Relaxed);
+        let named = || {
+            let all: Vec<String> = targets.iter().map(Target::to_string).collect();
+            all.join(", ")
+        };
+        let (subject, answer) = match result {
+            Ok((reply, server)) => {
+                if was_down {
+                    tracing::info!(
+                        targets = named(),
+                        "mail servers say again which recipients they have"
+                    );
+                }
+                let answer = Answer::from_reply(&reply, &server);
+                if answer == Answer::Unanswered {
+                    let (to, reply) = (recipient.to_string(), reply.to_string());
+                    let (to, reply) = (context.detail.redact(&to), context.detail.redact(&reply));
+                    tracing::info!(%to, server, %reply, "the target did not confirm or refuse the recipient; accepting it");
+                }
+                (subject.clone(), answer)
+            }
+            Err(reason) => {
+                if !was_down {
+                    let reason = context.detail.redact(&reason);
+                    tracing::warn!(
+                        targets = named(),
+                        why = %reason,
+                        "mail servers do not say which recipients they have: mail to all is taken until they do"
+                    );
+                }
+                ((subject.0.clone(), None), Answer::Unanswered)
+            }
+        };
+        let word = match answer {
+            Answer::Accepted => "taken",
+            Answer::Refused(_) => "refused",
+            Answer::Unanswered => "unanswered",
+        };
+        metrics::counter!("postroad_recipients_asked_total", "answer" => word).increment(1);
+        lock(&self.answers).put(subject, answer.clone(), Instant::now());
+        answer
+    }
+
+    /// Returns the reply to RCPT and the name of the server that sent it.
+    async fn reply(
+        &self,
+        targets: &Arc<[Target]>,
+        recipient: &Mailbox,
+        context: CheckContext<'_>,
+    ) -> Result<(Reply, String), String> {
+        let servers = self.servers(targets);
+        let _place = servers.permits.acquire().await.map_err(|e| e.to_string())?;
+        let idle = lock(&servers.idle).connections.pop();
+        let idle = idle.filter(|connection| connection.has_current_trust(context.catalog));
+        let mut result = None;
+        if let Some(mut connection) = idle {
+            // The server may have closed it since.
+            let reply = connection.check_recipient(recipient).await.ok();
+            result = reply.map(|reply| (connection, reply));
+        }
+        let (connection, reply) = match result {
+            Some(result) => result,
+            None => {
+                let mut connection = self.open(targets, context).await?;
+                let reply = connection.check_recipient(recipient).await;
+                let reply = reply.map_err(|reason| format!("{}: {reason}", connection.server))?;
+                (connection, reply)
+            }
+        };
+        let server = connection.server.clone();
+        tokio::spawn(servers.clone().release(connection));
+        Ok((reply, server))
+    }
+
+    /// Connects to the first reachable target.
+    async fn open(
+        &self,
+        targets: &[Target],
+        context: CheckContext<'_>,
+    ) -> Result<Connection, String> {
+        let mut reason = String::from("no target is declared");
+        for target in targets {
+            let bundles = match trust::bundles(target, context.catalog) {
+                Ok(bundles) => bundles,
+                Err(missing) => {
+                    reason = format!("{target}: {missing}");
+                    continue;
+                }
+            };
+            let found = match &target.host {
+                Host::Ip(ip) => Ok(vec![*ip]),
+                Host::Name(name) => self.resolver.resolve_configured_host(name).await,
+            };
+            let addresses = match found {
+                Ok(addresses) => addresses,
+                Err(text) => {
+                    reason = format!("{target}: {text}");
+                    continue;
+                }
+            };
+            for ip in addresses {
+                if let Err(forbidden) = context.catalog.check_next_hop(ip) {
+                    reason = format!("{target}: {forbidden}");
+                    continue;
+                }
+                let address = SocketAddr::new(ip, target.port);
+                match Connection::open(target, address, context.hostname, &self.tls, &bundles).await
+                {
+                    Ok(connection) => return Ok(connection),
+                    Err(text) => reason = format!("{target}: {text}"),
+                }
+            }
+        }
+        Err(reason)
+    }
+
+    fn servers(&self, targets: &Arc<[Target]>) -> Arc<ServerPool> {
+        let mut all = lock(&self.servers);
+        if all.len() >= SERVERS_MAX {
+            all.retain(|_, servers| Arc::strong_count(servers) > 1);
+        }
+        let new = || {
+            Arc::new(ServerPool {
+                is_down: AtomicBool::new(false),
+                permits: Semaphore::new(CONNECTIONS_MAX),
+                idle: Mutex::default(),
+            })
+        };
+        all.entry(targets.clone()).or_insert_with(new).clone()
+    }
+}
+
+impl ServerPool {
+    /// Returns a connection to the pool and closes connections that stay idle.
+    async fn release(self: Arc<ServerPool>, mut connection: Connection) {
+        if !matches!(timeout(IDLE_TIMEOUT, connection.reset()).await, Ok(Ok(()))) {
+            return;
+        }
+        {
+            let mut idle = lock(&self.idle);
+            idle.connections.push(connection);
+            if std::mem::replace(&mut idle.has_reaper, true) {
+                return;
+            }
+        }
+        loop {
+            tokio::time::sleep(IDLE_TIMEOUT).await;
+            let (old, goes_on) = lock(&self.idle).take_expired();
+            for connection in old {
+                connection.quit().await;
+            }
+            if !goes_on {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Classifies and caches mail servers' replies to recipient checks.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use message::{Mailbox, Reply};
+use resource::Target;
+use smtp::client::{FailureScope, NextHop, Stage};
+
+/// Cache lifetime of a rejection. Short, so that a newly created address soon works.
+const REJECTED_TTL: Duration = Duration::from_secs(5 * 60);
+/// Cache lifetime of an acceptance. Mail to an address deleted meanwhile bounces, as it would
+/// without the check.
+const ACCEPTED_TTL: Duration = Duration::from_secs(60 * 60);
+/// How long an unanswered check is cached, so that unresponsive servers do not delay other clients.
+const UNANSWERED_TTL: Duration = Duration::from_secs(30);
+/// Maximum cached answers, about 300 bytes each. The oldest is evicted first.
+const ANSWERS_MAX: usize = 20_000;
+/// Maximum bytes of a server's reply text passed on to the client.
+const TEXT_BYTES_MAX: usize = 200;
+
+/// The result of a recipient check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Answer {
+    /// The server accepts the recipient.
+    Accepted,
+    /// The recipient does not exist.
+    Refused(Refused),
+    /// The check was inconclusive, so the recipient is accepted.
+    Unanswered,
+}
+
+/// A server's rejection of a recipient.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Refused {
+    /// The server's text, for the client.
+    pub text: Arc<str>,
+    /// The server and its reply, for the log.
+    pub reason: Arc<str>,
+}
+
+impl Answer {
+    /// Classifies the reply of `server` to RCPT. Only an error about the address counts as a
+    /// rejection. Rejecting this relay or the null sender says nothing about other mail.
+    pub fn from_reply(reply: &Reply, server: &str) -> Answer {
+        if reply.is_success() {
+            return Answer::Accepted;
+        }
+        let about = FailureScope::classify(reply, Stage::Rcpt, NextHop::Declared);
+        let is_address = match reply.enhanced {
+            // RFC 3463 section 3.2: X.1.7 and X.1.8 are about the sender's.
+            Some(code) if code.subject == 1 => !matches!(code.detail, 7 | 8),
+            // Section 3.8: policy.
+            Some(code) if code.subject == 7 => false,
+            None if is_about_sender(&reply.text) => false,
+            _ => matches!(reply.code, 550 | 551 | 553),
+        };
+        if !reply.is_permanent() || about != FailureScope::Message || !is_address {
+            return Answer::Unanswered;
+        }
+        let plain = |c: char| if c.is_ascii_graphic() { c } else { ' ' };
+        let text: String = reply.text.chars().take(TEXT_BYTES_MAX).map(plain).collect();
+        let text = match text.trim() {
+            "" => "no such recipient",
+            text => text,
+        };
+        let code = reply.enhanced.map(|code| format!("{code} "));
+        let reason = format!(
+            "{server} said: {} {}{text}",
+            reply.code,
+            code.unwrap_or_default()
+        );
+        Answer::Refused(Refused {
+            text: text.into(),
+            reason: reason.into(),
+        })
+    }
+
+    fn ttl(&self) -> Duration {
+        match self {
+            Answer::Accepted => ACCEPTED_TTL,
+            Answer::Refused(_) => REJECTED_TTL,
+            Answer::Unanswered => UNANSWERED_TTL,
+        }
+    }
+}
+
+/// Returns true if reply text without an enhanced code is about the sender, which differs from the
+/// real message's sender.
+fn is_about_sender(text: &str) -> bool {
+    let text = text.to_ascii_lowercase();
+    ["sender", "bounce", "spf", "dmarc"]
+        .iter()
+        .any(|word| text.contains(word))
+}
+
+/// Cache key: the target servers and a recipient, or `None` for the servers' own availability.
+pub(crate) type CacheKey = (Arc<[Target]>, Option<Mailbox>);
+
+/// Cache of recipient check results.
+#[derive(Debug, Default)]
+pub(crate) struct AnswerCache {
+    known: HashMap<CacheKey, (Answer, Instant)>,
+    /// Keys in insertion order, for eviction.
+    order: VecDeque<(CacheKey, Instant)>,
+}
+
+impl AnswerCache {
+    pub fn get(&self, about: &CacheKey, now: Instant) -> Option<Answer> {
+        let (answer, inserted_at) = self.known.get(about)?;
+        (now < *inserted_at + answer.ttl()).then(|| answer.clone())
+    }
+
+    pub fn put(&mut self, about: CacheKey, answer: Answer, now: Instant) {
+        self.order.push_back((about.clone(), now));
+        self.known.insert(about, (answer, now));
+        while self.order.len() > ANSWERS_MAX {
+            let Some((oldest, inserted_at)) = self.order.pop_front() else {
+                return;
+            };
+            // The entry may have been refreshed since.
+            if self
+                .known
+                .get(&oldest)
+                .is_some_and(|(_, last)| *last == inserted_at)
+            {
+                self.known.remove(&oldest);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use message::EnhancedCode;
+
+    use super::*;
+
+    #[test]
+    fn only_address_errors_reject_recipient() {
+        for (code, enhanced, text, refused) in [
+            (250, "2.1.5", "ok", false),
+            (550, "5.1.1", "user unknown", true),
+            (550, "", "no such user here", true),
+            (551, "", "user not local", true),
+            (553, "5.1.3", "bad address", true),
+            (554, "5.1.1", "unknown", true),
+            (550, "5.5.0", "mailbox unavailable", true),
+            (450, "4.1.1", "greylisted", false),
+            (552, "5.2.2", "mailbox full", false),
+            (550, "5.7.1", "this list takes no bounces", false),
+            (550, "5.1.8", "bad sender", false),
+            (550, "", "relaying denied", false),
+            (550, "", "SPF check failed", false),
+            (550, "", "null sender not accepted here", false),
+            (421, "4.3.2", "closing", false),
+            (530, "5.7.0", "must issue STARTTLS first", false),
+        ] {
+            let reply = Reply::new(code, EnhancedCode::parse(enhanced), text);
+            let answer = Answer::from_reply(&reply, "mx:25");
+            assert_eq!(matches!(answer, Answer::Refused(_)), refused, "{reply}");
+        }
+        let reply = Reply::new(550, EnhancedCode::parse("5.1.1"), "größe\nunknown\r");
+        let Answer::Refused(refused) = Answer::from_reply(&reply, "mx:25") else {
+            panic!("{reply}");
+        };
+        assert_eq!(&*refused.text, "gr  e unknown");
+        assert_eq!(&*refused.reason, "mx:25 said: 550 5.1.1 gr  e unknown");
+    }
+
+    #[test]
+    fn answers_expire_and_oldest_is_evicted() {
+        let about = |n: usize| -> CacheKey {
+            let mailbox = Mailbox::parse(&format!("u{n}@shop.example"), false).expect("an address");
+            (Arc::new([]), Some(mailbox))
+        };
+        let refused = Answer::Refused(Refused {
+            text: "".into(),
+            reason: "".into(),
+        });
+        let mut answers = AnswerCache::default();
+        let start = Instant::now();
+        for (n, answer) in [Answer::Accepted, refused, Answer::Unanswered]
+            .into_iter()
+            .enumerate()
+        {
+            answers.put(about(n), answer, start);
+        }
+        let known = |answers: &AnswerCache, seconds| {
+            let now = start + Duration::from_secs(seconds);
+            [0, 1, 2].map(|n| answers.get(&about(n), now).is_some())
+        };
+        assert_eq!(known(&answers, 29), [true, true, true]);
+        assert_eq!(known(&answers, 31), [true, true, false]);
+        assert_eq!(known(&answers, 301), [true, false, false]);
+        assert_eq!(known(&answers, 3601), [false, false, false]);
+
+        let later = start + Duration::from_secs(1);
+        answers.put(about(0), Answer::Accepted, later);
+        for n in 4..ANSWERS_MAX + 3 {
+            answers.put(about(n), Answer::Accepted, later);
+        }
+        assert_eq!(known(&answers, 2), [true, false, false], "asked again");
+        assert!(answers.known.len() <= ANSWERS_MAX && answers.order.len() == ANSWERS_MAX);
+    }
+}

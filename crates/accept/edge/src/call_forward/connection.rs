@@ -1,0 +1,184 @@
+//! An SMTP connection used only for recipient checks. It never carries a message.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use message::{Mailbox, Reply, ReplyParser};
+use resource::{CaBundle, Catalog, Target, TlsPolicy};
+use rustls_pki_types::ServerName;
+use smtp::extension::Extensions;
+use tls_client::{CertificateRejection, ClientCache};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
+
+use super::trust;
+
+/// Maximum size of a reply in bytes. An EHLO reply has a few hundred.
+const REPLY_BYTES_MAX: u64 = 16 << 10;
+/// Short enough to leave time for the next host if one is down.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for QUIT. No client waits for it.
+const QUIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Wire = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
+/// An SMTP or LMTP session that is ready for MAIL. Errors are human-readable and leave the
+/// connection unusable.
+#[derive(Debug)]
+pub(super) struct Connection {
+    wire: BufReader<Wire>,
+    target: Target,
+    /// The CA bundles under which it was opened.
+    ca_bundles: Vec<CaBundle>,
+    /// Server name for logs and errors.
+    pub server: String,
+    pub last_used: Instant,
+}
+
+impl Connection {
+    pub async fn open(
+        target: &Target,
+        address: SocketAddr,
+        hostname: &str,
+        tls: &ClientCache,
+        ca_bundles: &[CaBundle],
+    ) -> Result<Connection, String> {
+        let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+        let socket = socket.map_err(|_| format!("no connection within {CONNECT_TIMEOUT:?}"))?;
+        let socket = socket.map_err(|error| format!("no connection: {error}"))?;
+        let _ = socket.set_nodelay(true);
+        let mut connection = Connection {
+            wire: BufReader::new(Either::Left(socket)),
+            target: target.clone(),
+            ca_bundles: ca_bundles.to_vec(),
+            server: target.to_string(),
+            last_used: Instant::now(),
+        };
+        if target.tls == TlsPolicy::Implicit {
+            connection = connection.upgrade_to_tls(target, address.ip(), tls).await?;
+        }
+        connection.reply().await.and_then(require_success)?;
+        let offered = connection.hello(hostname).await?;
+        if offered.starttls && !matches!(target.tls, TlsPolicy::Off | TlsPolicy::Implicit) {
+            connection
+                .command("STARTTLS")
+                .await
+                .and_then(require_success)?;
+            connection = connection.upgrade_to_tls(target, address.ip(), tls).await?;
+            connection.hello(hostname).await?;
+        } else if matches!(target.tls, TlsPolicy::Encrypted | TlsPolicy::Required) {
+            return Err("it offers no STARTTLS, and its target says that TLS must be".into());
+        }
+        Ok(connection)
+    }
+
+    /// Returns true if a new connection to the same target would use the same CA bundles.
+    pub fn has_current_trust(&self, catalog: &Catalog) -> bool {
+        trust::bundles(&self.target, catalog).as_ref() == Ok(&self.ca_bundles)
+    }
+
+    /// Performs the TLS handshake, discarding any unread plaintext (RFC 3207 section 4.2).
+    async fn upgrade_to_tls(
+        self,
+        target: &Target,
+        ip: IpAddr,
+        tls: &ClientCache,
+    ) -> Result<Connection, String> {
+        let Either::Left(socket) = self.wire.into_inner() else {
+            return Err("TLS within TLS".into());
+        };
+        let host = target.host.to_string();
+        let name = ServerName::try_from(host.trim_end_matches('.').to_owned());
+        // Fall back to the IP address if the host is not a valid TLS server name.
+        let name = name.unwrap_or_else(|_| ServerName::from(ip));
+        let clients = tls.get(&self.ca_bundles);
+        let config = match target.tls {
+            TlsPolicy::Required | TlsPolicy::Implicit => clients.verified,
+            TlsPolicy::Off | TlsPolicy::Opportunistic | TlsPolicy::Encrypted => clients.unverified,
+        };
+        let connector = TlsConnector::from(config);
+        let stream = connector.connect(name, socket).await;
+        let stream = stream.map_err(|error| match CertificateRejection::from_io_error(&error) {
+            Some(untrusted) => format!("no TLS: {}", untrusted.with_advice()),
+            None => format!("no TLS: {error}"),
+        })?;
+        Ok(Connection {
+            wire: BufReader::new(Either::Right(Box::new(stream))),
+            ..self
+        })
+    }
+
+    async fn hello(&mut self, hostname: &str) -> Result<Extensions, String> {
+        let verb = if self.target.lmtp { "LHLO" } else { "EHLO" };
+        let reply = self.command(&format!("{verb} {hostname}")).await?;
+        if reply.is_permanent() && !self.target.lmtp {
+            // RFC 5321 section 3.2.
+            self.command(&format!("HELO {hostname}"))
+                .await
+                .and_then(require_success)?;
+            return Ok(Extensions::default());
+        }
+        require_success(reply).map(|reply| Extensions::parse(&reply))
+    }
+
+    /// Returns the server's reply to RCPT. Uses the null sender, because the server would also
+    /// check a real one.
+    pub async fn check_recipient(&mut self, recipient: &Mailbox) -> Result<Reply, String> {
+        self.command("MAIL FROM:<>")
+            .await
+            .and_then(require_success)?;
+        let reply = self.command(&format!("RCPT TO:<{recipient}>")).await?;
+        match reply.closes_connection() {
+            true => require_success(reply),
+            false => Ok(reply),
+        }
+    }
+
+    /// Sends RSET to prepare for the next check.
+    pub async fn reset(&mut self) -> Result<(), String> {
+        self.command("RSET").await.and_then(require_success)?;
+        self.last_used = Instant::now();
+        Ok(())
+    }
+
+    pub async fn quit(mut self) {
+        let _ = timeout(QUIT_TIMEOUT, self.command("QUIT")).await;
+    }
+
+    async fn command(&mut self, line: &str) -> Result<Reply, String> {
+        let broke = |error| format!("the connection broke: {error}");
+        let line = format!("{line}\r\n");
+        self.wire.write_all(line.as_bytes()).await.map_err(broke)?;
+        self.wire.flush().await.map_err(broke)?;
+        self.reply().await
+    }
+
+    async fn reply(&mut self) -> Result<Reply, String> {
+        let mut parser = ReplyParser::default();
+        let mut input = (&mut self.wire).take(REPLY_BYTES_MAX);
+        loop {
+            let mut line = Vec::new();
+            let read = input.read_until(b'\n', &mut line).await;
+            read.map_err(|error| format!("the connection broke: {error}"))?;
+            let Some(line) = line.strip_suffix(b"\n") else {
+                return Err("it closed the connection, or said too much".into());
+            };
+            let line = line.strip_suffix(b"\r").unwrap_or(line);
+            if let Some(reply) = parser.push(line).map_err(|error| error.to_string())? {
+                return Ok(reply);
+            }
+        }
+    }
+}
+
+/// Returns the reply if it is 2xx, and an error otherwise.
+fn require_success(reply: Reply) -> Result<Reply, String> {
+    match reply.is_success() {
+        true => Ok(reply),
+        false => Err(format!("it said: {reply}")),
+    }
+}

@@ -1,0 +1,125 @@
+//! Startup configuration of an edge node.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use resource::{AuthUse, EdgeSettings, ProcessName, ProxyNetworks};
+
+use crate::certificates::Certificates;
+use crate::client::AddressSource;
+
+/// Maximum bytes of message content buffered across all SMTP sessions. At the limit, the node stops
+/// reading sockets.
+pub const BODY_BYTES_MAX: usize = 128 << 20;
+
+/// TLS handshake timeout. A normal handshake takes two round trips; this bounds how long a stalled
+/// client holds a connection.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Timeout for a trusted proxy's PROXY header. Long enough for a retransmission, but short because
+/// a client waits for the greeting meanwhile if the proxy sends no headers.
+pub const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Timeout for a call-forward recipient check at RCPT. Long enough for a busy server, and well
+/// below client timeouts.
+pub const CALL_FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Timeout for verification DNS lookups at the final dot. Pending checks become `temperror`. Allows
+/// for one retransmitted query; most lookups start at RCPT.
+pub const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// STARTTLS (RFC 3207) policy for plaintext listeners.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StartTlsPolicy {
+    /// Offered while there is a certificate.
+    #[default]
+    WithCertificates,
+    /// Required before any mail is accepted. For private networks only (RFC 3207 section 4).
+    Required,
+    /// Never offered, even if there are certificates for implicit TLS listeners.
+    Never,
+}
+
+/// Static settings of an edge node. Relay rules change at runtime: see [`resource::Catalog`].
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The node's name: in WatchTopology, in each message's origin, in logs.
+    pub name: String,
+    /// Hostname for the greeting, the EHLO reply and trace fields (RFC 5321 section 4.1.1.1). The
+    /// catalog may override it.
+    pub hostname: ProcessName,
+    /// Where to listen; port 0 takes a free one, see [`crate::Edge::addresses`]. STARTTLS is
+    /// offered if there are certificates.
+    pub listen: Vec<SocketAddr>,
+    /// Where to listen for connections that begin with TLS (RFC 8314 section 3.3: port 465). Needs
+    /// certificates.
+    pub listen_tls: Vec<SocketAddr>,
+    /// TLS certificates, if any. With a self-signed certificate, STARTTLS is offered only where
+    /// clients log in, because other clients might reject it.
+    pub certificates: Option<Arc<Certificates>>,
+    /// STARTTLS policy for `listen`.
+    pub starttls: StartTlsPolicy,
+    /// Authentication policy for ports that no EdgePool configures.
+    pub auth: AuthUse,
+    /// Accepts every user name and password, also without TLS. Such a login grants nothing: the
+    /// client's network decides what it may send. Only `postroad dev` sets this.
+    pub any_login: bool,
+    /// The node runs in a pod, so it listens on the EdgePool's container ports instead of its
+    /// declared ports.
+    pub is_pod: bool,
+    /// Where clients' addresses come from; `None`: as the EdgePool says, else from the connection.
+    pub client_address: Option<AddressSource>,
+    /// Proxies that speak the PROXY protocol; `None`: those of the EdgePool.
+    pub proxies: Option<ProxyNetworks>,
+    /// PROXY header timeout. [`PROXY_HEADER_TIMEOUT`] except in tests.
+    pub proxy_header_timeout: Duration,
+    /// How much of each email address is logged. `None` uses the RelayCluster's setting.
+    pub log_addresses: Option<message::AddressDetail>,
+    /// TLS handshake timeout. [`HANDSHAKE_TIMEOUT`] except in tests.
+    pub handshake_timeout: Duration,
+    /// Limits that apply until an EdgePool is declared.
+    pub settings: EdgeSettings,
+    /// Maximum bytes of buffered message content. [`BODY_BYTES_MAX`] except in tests.
+    pub body_bytes: usize,
+    /// DNS resolver for recipient checks, verification and block lists.
+    pub resolver: dns::Resolver,
+    /// Recipient check timeout. [`CALL_FORWARD_TIMEOUT`] except in tests.
+    pub call_forward_timeout: Duration,
+    /// A file of CAs and server certificates that recipient checks trust beside the usual roots.
+    pub tls_ca: Option<PathBuf>,
+    /// Verification timeout. [`VERIFY_TIMEOUT`] except in tests.
+    pub verify_timeout: Duration,
+    /// Buffered content is flushed to the queue after this long without a full chunk.
+    pub chunk_after: Duration,
+}
+
+impl Config {
+    /// The defaults: 50 MiB a message, 1000 SMTP sessions, 50 from one source, 60 s to drain.
+    pub fn new(name: impl Into<String>, hostname: ProcessName, listen: Vec<SocketAddr>) -> Config {
+        Config {
+            name: name.into(),
+            hostname,
+            listen,
+            listen_tls: Vec::new(),
+            certificates: None,
+            starttls: StartTlsPolicy::WithCertificates,
+            auth: AuthUse::Off,
+            any_login: false,
+            is_pod: false,
+            client_address: None,
+            proxies: None,
+            proxy_header_timeout: PROXY_HEADER_TIMEOUT,
+            log_addresses: None,
+            handshake_timeout: HANDSHAKE_TIMEOUT,
+            settings: EdgeSettings::default(),
+            body_bytes: BODY_BYTES_MAX,
+            resolver: dns::Resolver::system(),
+            call_forward_timeout: CALL_FORWARD_TIMEOUT,
+            tls_ca: None,
+            verify_timeout: VERIFY_TIMEOUT,
+            chunk_after: Duration::from_secs(120),
+        }
+    }
+}

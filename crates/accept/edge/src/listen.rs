@@ -1,0 +1,212 @@
+//! The accept loop: session limits, client identification and shutdown.
+
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use message::Reply;
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::task::TaskTracker;
+use tracing::Instrument;
+
+use crate::client::{self, Origin, PeerInfo, ProxyHeaderError};
+use crate::node::Node;
+use crate::permit::{Exceeded, Permit};
+use crate::proxy::{self, Header};
+use crate::session::SessionDriver;
+use crate::tls;
+
+/// Pause after a failed accept, most likely from a lack of file descriptors, so that other
+/// connections can close.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long a starting edge leaves connections in the backlog while it waits for the queue's format
+/// version. Without it, the edge assumes the oldest format: no DSN, and one tenant per transaction.
+/// A live queue node answers within milliseconds.
+const QUEUE_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A listening socket.
+#[derive(Debug)]
+pub(crate) struct Listener {
+    socket: TcpListener,
+    /// For logs and origins.
+    name: Arc<str>,
+    port: u16,
+    /// The listener uses implicit TLS.
+    implicit: bool,
+}
+
+impl Listener {
+    pub fn new(socket: TcpListener, implicit: bool) -> Listener {
+        let address = socket.local_addr().ok();
+        let name = address.map(|address| address.to_string());
+        Listener {
+            socket,
+            name: name.unwrap_or_default().into(),
+            port: address.map_or(0, |address| address.port()),
+            implicit,
+        }
+    }
+}
+
+/// Accepts until the node drains; the listening socket is closed on return.
+pub(crate) async fn accept(node: Arc<Node>, listener: Listener, sessions: TaskTracker) {
+    let reached = node.appender.queue.ready(QUEUE_WAIT_TIMEOUT);
+    // An unreachable queue is reported through readiness.
+    let _ = node.draining.run_until_cancelled(reached).await;
+    let accept = || node.draining.run_until_cancelled(listener.socket.accept());
+    while let Some(accepted) = accept().await {
+        match accepted {
+            Ok((socket, client)) => admit_connection(&node, socket, client, &listener, &sessions),
+            Err(error) => {
+                tracing::warn!(%error, listener = %listener.name, "cannot accept a connection; if this goes on, raise the limit of open files");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+            }
+        }
+    }
+}
+
+fn admit_connection(
+    node: &Arc<Node>,
+    socket: TcpStream,
+    client: SocketAddr,
+    listener: &Listener,
+    sessions: &TaskTracker,
+) {
+    let client = rpc::listen::canonical(client);
+    let settings = node.settings();
+    let origin = match node.proxies().contains(client.ip()) {
+        true => Origin::Proxy,
+        false => Origin::Connection,
+    };
+    let peer = PeerInfo {
+        client,
+        origin,
+        listener: listener.name.clone(),
+        port: listener.port,
+    };
+    let permit = node.permits.take(settings.connections);
+    let permit = permit.and_then(|permit| count(node, permit, &peer));
+    let permit = match permit {
+        Ok(permit) => permit,
+        Err(exceeded) => return refuse(socket, client, exceeded, listener.implicit),
+    };
+    // Replies are small and waited for; we batch them ourselves.
+    if let Err(error) = socket.set_nodelay(true) {
+        tracing::debug!(%error, %client, "the connection ended before it began");
+        return;
+    }
+    let session = begin(node.clone(), socket, peer, listener.implicit, permit);
+    sessions.spawn(session);
+}
+
+/// Counts the session against the per-source limit if the client's address is known.
+fn count(node: &Node, mut permit: Permit, peer: &PeerInfo) -> Result<Permit, Exceeded> {
+    if let Some(client) = peer.counted_address(node.address_source()) {
+        permit.count_for(client, node.settings().connections_per_source)?;
+    }
+    Ok(permit)
+}
+
+async fn begin(
+    node: Arc<Node>,
+    mut socket: TcpStream,
+    mut peer: PeerInfo,
+    implicit: bool,
+    mut permit: Permit,
+) {
+    if peer.origin == Origin::Proxy {
+        let header = client::read_header(&mut socket, node.config.proxy_header_timeout);
+        let Some(header) = node.draining.run_until_cancelled(header).await else {
+            return reply_and_close(socket, &Reply::shutting_down(), implicit);
+        };
+        match header {
+            Ok(Header::Client(client)) => {
+                peer.client = client;
+                // With chained proxies, the header may name another proxy.
+                if !node.proxies().contains(client.ip()) {
+                    peer.origin = Origin::Header;
+                }
+                permit = match count(&node, permit, &peer) {
+                    Ok(permit) => permit,
+                    Err(exceeded) => return refuse(socket, client, exceeded, implicit),
+                };
+            }
+            Ok(Header::Nobody) => {}
+            Ok(Header::Local) => peer.origin = Origin::Probe,
+            Err(error) => return reject_missing_header(socket, &peer, &error, implicit),
+        }
+    }
+    metrics::counter!("postroad_sessions_total").increment(1);
+    // Debug level is enough: user-facing log lines include the client themselves.
+    let span = tracing::debug_span!("accept", client = %peer.client);
+    let session = run_session(node.clone(), socket, peer, implicit).instrument(span);
+    let _ = node.cut_off.run_until_cancelled(session).await;
+    drop(permit);
+}
+
+async fn run_session(node: Arc<Node>, socket: TcpStream, peer: PeerInfo, implicit: bool) {
+    let Some(config) = node.tls.clone().filter(|_| implicit) else {
+        return SessionDriver::new(node, socket, peer).run().await;
+    };
+    let client = peer.client.ip();
+    let handshake = match client::peek_first_bytes(&socket, node.config.handshake_timeout).await {
+        // A TCP health check sends nothing.
+        Ok(first) if first.is_empty() => return,
+        Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return,
+        Ok(first) if proxy::begins_header(&first) => Err(io::Error::other(proxy::NOT_TRUSTED)),
+        Ok(_) => tls::accept(config, socket, node.config.handshake_timeout).await,
+        Err(error) => {
+            metrics::counter!("postroad_tls_handshakes_failed_total").increment(1);
+            Err(error)
+        }
+    };
+    match handshake {
+        Ok((stream, facts)) => {
+            let session = SessionDriver::over_tls(node, stream, facts, peer);
+            session.run().await;
+        }
+        Err(error) => tracing::info!(%client, %error, "the TLS handshake failed"),
+    }
+}
+
+/// Closes a trusted proxy's connection that lacks a valid PROXY header.
+fn reject_missing_header(
+    socket: TcpStream,
+    peer: &PeerInfo,
+    error: &ProxyHeaderError,
+    silent: bool,
+) {
+    let (proxy, listener) = (peer.client, &peer.listener);
+    if matches!(error, ProxyHeaderError::Probe) {
+        return tracing::debug!(%proxy, %listener, "a probe ended");
+    }
+    metrics::counter!("postroad_proxy_headers_missing_total").increment(1);
+    tracing::warn!(
+        %proxy, %listener, %error,
+        "connection closed: proxyProtocol.trustedNetworks holds this address, so it must begin with a PROXY protocol header; \
+         set clientAddress to Unknown until the proxy sends them, or its clients can send their own"
+    );
+    // Tell a client waiting for the greeting what is wrong, so that it retries later.
+    reply_and_close(socket, &Reply::proxy_header_missing(), silent);
+}
+
+fn refuse(socket: TcpStream, client: SocketAddr, exceeded: Exceeded, silent: bool) {
+    metrics::counter!("postroad_refused_sessions_total", "limit" => exceeded.as_str()).increment(1);
+    tracing::info!(%client, limit = exceeded.as_str(), "SMTP session refused");
+    reply_and_close(socket, &Reply::too_many_sessions(), silent);
+}
+
+/// Writes one reply and closes, without a task: the socket buffer is empty, so the write never
+/// blocks. `silent` skips the reply on implicit TLS, where it would need a handshake.
+fn reply_and_close(socket: TcpStream, reply: &Reply, silent: bool) {
+    if silent {
+        return;
+    }
+    if let Ok(mut socket) = socket.into_std() {
+        // Best effort: the client is being rejected anyway.
+        let _ = socket.write_all(&reply.to_bytes());
+        let _ = socket.shutdown(std::net::Shutdown::Write);
+    }
+}

@@ -1,0 +1,177 @@
+//! Edge logging: one line per accepted message and one per rejection.
+
+use message::{AddressDetail, Envelope, Mailbox, Reply, ReversePath, Ulid};
+use policy::Refusal;
+use sasl::Mechanism;
+use smtp::server::{Commit, Rejection};
+
+use crate::client::PeerInfo;
+
+/// Maximum recipients listed in a log line. The total count is logged too.
+const RECIPIENTS_NAMED_MAX: usize = 10;
+
+/// Check results for a message's log line. Checks that did not run are omitted.
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    pub spf: Option<&'static str>,
+    pub dkim: Option<&'static str>,
+    pub dmarc: Option<&'static str>,
+    /// The first block list that lists the client.
+    pub block_list: Option<String>,
+    /// The last milter that did not accept, and what it did.
+    pub milter: Option<String>,
+    /// Why the message is held.
+    pub held: Option<String>,
+}
+
+/// Writes the lines of one SMTP session.
+pub(crate) struct Log<'a> {
+    pub peer: &'a PeerInfo,
+    pub detail: AddressDetail,
+}
+
+impl Log<'_> {
+    /// Logs a message that was queued and acknowledged with 250.
+    pub fn accepted(
+        &self,
+        id: Ulid,
+        commit: &Commit,
+        principal: Option<&str>,
+        seconds: f64,
+        findings: &Findings,
+    ) {
+        let envelope = &commit.envelope;
+        tracing::info!(
+            %id,
+            client = %self.peer.client.ip(),
+            principal = principal.unwrap_or("none"),
+            from = %self.detail.redact(&path(&envelope.return_path)),
+            to = %self.detail.redact(&recipients(envelope)),
+            recipients = envelope.recipients.len(),
+            size = commit.size,
+            message_id = commit.header.message_id.as_deref().unwrap_or_default(),
+            spf = findings.spf,
+            dkim = findings.dkim,
+            dmarc = findings.dmarc,
+            block_list = findings.block_list.as_deref(),
+            milter = findings.milter.as_deref(),
+            held = findings.held.as_deref().map(|reason| self.detail.redact(reason).to_string()),
+            seconds,
+            "message accepted"
+        );
+    }
+
+    /// Logs a message that was rejected instead of queued.
+    pub fn not_queued(
+        &self,
+        id: Option<Ulid>,
+        commit: &Commit,
+        reply: &Reply,
+        reason: &str,
+        findings: &Findings,
+    ) {
+        let envelope = &commit.envelope;
+        tracing::info!(
+            id = id.map(|id| id.to_string()),
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&path(&envelope.return_path)),
+            to = %self.detail.redact(&recipients(envelope)),
+            recipients = envelope.recipients.len(),
+            size = commit.size,
+            reply = %self.detail.redact(&reply.to_string()),
+            why = reason,
+            spf = findings.spf,
+            dkim = findings.dkim,
+            dmarc = findings.dmarc,
+            block_list = findings.block_list.as_deref(),
+            milter = findings.milter.as_deref(),
+            "message refused"
+        );
+    }
+
+    /// Logs a message that a milter discarded. The client got 250.
+    pub fn discarded(&self, id: Ulid, commit: &Commit, findings: &Findings) {
+        let envelope = &commit.envelope;
+        tracing::info!(
+            %id,
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&path(&envelope.return_path)),
+            to = %self.detail.redact(&recipients(envelope)),
+            recipients = envelope.recipients.len(),
+            size = commit.size,
+            message_id = commit.header.message_id.as_deref().unwrap_or_default(),
+            milter = findings.milter.as_deref(),
+            "message discarded"
+        );
+    }
+
+    /// Logs an append with an unknown outcome. The client got no reply.
+    pub fn unknown(&self, id: Ulid, commit: &Commit) {
+        let envelope = &commit.envelope;
+        tracing::warn!(
+            %id,
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&path(&envelope.return_path)),
+            to = %self.detail.redact(&recipients(envelope)),
+            "the queue did not say whether it has the message: the connection is closed without a reply, and the client sends it again"
+        );
+    }
+
+    /// Logs a failed login, in more detail than the client gets.
+    pub fn login_refused(&self, username: &str, mechanism: Option<Mechanism>, reason: &str) {
+        tracing::info!(
+            client = %self.peer.client.ip(),
+            username = %self.detail.redact(username),
+            mechanism = mechanism.map(Mechanism::name),
+            reason,
+            "login failed"
+        );
+    }
+
+    /// Logs a sender rejected by policy or a limit.
+    pub fn sender_refused(&self, from: &ReversePath, refusal: &Refusal) {
+        tracing::info!(
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&path(from)),
+            code = refusal.reply.code,
+            why = %self.detail.redact(&refusal.reason),
+            "sender refused"
+        );
+    }
+
+    /// Logs a recipient rejected by policy.
+    pub fn recipient_refused(&self, from: Option<&ReversePath>, to: &Mailbox, refusal: &Refusal) {
+        tracing::info!(
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&from.map(path).unwrap_or_default()),
+            to = %self.detail.redact(&to.to_string()),
+            code = refusal.reply.code,
+            why = %self.detail.redact(&refusal.reason),
+            "recipient refused"
+        );
+    }
+
+    /// Logs a command or message rejected by SMTP rules or a limit.
+    pub fn refused(&self, from: Option<&ReversePath>, refused: &Rejection) {
+        tracing::info!(
+            client = %self.peer.client.ip(),
+            from = %self.detail.redact(&from.map(path).unwrap_or_default()),
+            command = %self.detail.redact(&refused.command),
+            reply = %self.detail.redact(&refused.reply.to_string()),
+            "refused"
+        );
+    }
+}
+
+fn recipients(envelope: &Envelope) -> String {
+    let named = envelope.recipients.iter().take(RECIPIENTS_NAMED_MAX);
+    let named: Vec<String> = named.map(String::from).collect();
+    named.join(", ")
+}
+
+fn path(path: &ReversePath) -> String {
+    match path {
+        ReversePath::Null => "<>".into(),
+        ReversePath::Mailbox(mailbox) => String::from(mailbox),
+    }
+}

@@ -1,0 +1,212 @@
+//! What all SMTP sessions of an edge node share.
+
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+
+use message::{AddressDetail, Domain, Host, Mailbox, RelayMark};
+use policy::{HourlyLimits, LoginOffer};
+use resource::{Catalog, ClientAddress, EdgeSettings, ListenerSettings, ProxyNetworks, TlsMode};
+use sasl::Mechanism;
+use smtp::server::{AuthOffer, StartTls};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use verify::Verifier;
+
+use crate::append::Appender;
+use crate::block_lists::BlockLists;
+use crate::call_forward::CallForward;
+use crate::client::{AddressSource, PeerInfo};
+use crate::config::{Config, StartTlsPolicy};
+use crate::logins::Logins;
+use crate::milters::Milters;
+use crate::permit::Permits;
+
+pub(crate) struct Node {
+    pub config: Config,
+    /// TLS config, present if certificates exist or may appear later.
+    pub tls: Option<Arc<rustls::ServerConfig>>,
+    pub appender: Appender,
+    pub catalog: watch::Receiver<Option<Arc<Catalog>>>,
+    pub permits: Arc<Permits>,
+    /// Knows which recipients exist.
+    pub call_forward: CallForward,
+    /// Checks SPF, DKIM, DMARC and reverse names.
+    pub verifier: Verifier,
+    pub block_lists: BlockLists,
+    pub milters: Milters,
+    /// Checks passwords.
+    pub logins: Logins,
+    /// Usage counted against the hourly sending limits.
+    pub hourly: Mutex<HourlyLimits>,
+    /// No new sessions; those that exist end at their next command.
+    pub draining: CancellationToken,
+    /// Cancelled when the drain timeout expires. Aborts the remaining sessions.
+    pub cut_off: CancellationToken,
+}
+
+impl Node {
+    /// Returns the current catalog, or `None` before the first config arrives.
+    pub fn catalog(&self) -> Option<Arc<Catalog>> {
+        self.catalog.borrow().clone()
+    }
+
+    /// Returns the EdgePool's settings, or the node's own if no pool is declared.
+    pub fn settings(&self) -> EdgeSettings {
+        let declared = self
+            .catalog
+            .borrow()
+            .as_ref()
+            .and_then(|catalog| catalog.edge().cloned());
+        declared.unwrap_or_else(|| self.config.settings.clone())
+    }
+
+    /// Where clients' addresses come from.
+    pub fn address_source(&self) -> AddressSource {
+        self.config.client_address.unwrap_or_else(|| {
+            let stated = self.settings().client_address;
+            AddressSource::Stated(stated.unwrap_or(ClientAddress::Connection))
+        })
+    }
+
+    /// Proxies that speak the PROXY protocol.
+    pub fn proxies(&self) -> ProxyNetworks {
+        let own = self.config.proxies.clone();
+        own.unwrap_or_else(|| self.settings().proxies)
+    }
+
+    /// Returns the client address to match against network rules, or `None` if it is unknown.
+    pub fn own_address(&self, peer: &PeerInfo) -> Option<IpAddr> {
+        let own = peer.own_address(self.address_source());
+        // The address may have become a trusted proxy since the session began.
+        own.filter(|own| !self.proxies().contains(*own))
+    }
+
+    /// Returns how much of each email address is logged.
+    pub fn log_addresses(&self) -> AddressDetail {
+        let declared = || {
+            let catalog = self.catalog.borrow();
+            catalog.as_ref().map(|catalog| catalog.log_addresses())
+        };
+        let detail = self.config.log_addresses.or_else(declared);
+        detail.unwrap_or_default()
+    }
+
+    /// Returns the node's hostname under the current config.
+    pub fn hostname(&self) -> Domain {
+        let catalog = self.catalog.borrow();
+        let hostname = self.config.hostname.at_edge(catalog.as_deref());
+        Domain::parse(hostname.name).unwrap_or_else(|_| Domain::localhost())
+    }
+
+    /// Returns the configured postmaster mailbox if `recipient` is `<Postmaster>` or the postmaster
+    /// at our own hostname (RFC 5321 section 4.5.1).
+    pub fn postmaster(&self, recipient: &Mailbox) -> Option<Mailbox> {
+        let Host::Domain(domain) = recipient.host() else {
+            return None;
+        };
+        let ours = || *domain == self.hostname() || self.is_relay_domain(domain);
+        if !recipient.local().eq_ignore_ascii_case("postmaster") || !ours() {
+            return None;
+        }
+        let declared = self.settings().postmaster?;
+        match Mailbox::parse(&declared, false) {
+            Ok(mailbox) => Some(mailbox),
+            Err(error) => {
+                tracing::error!(%declared, %error, "the postmaster's address is not valid; mail to it is refused");
+                None
+            }
+        }
+    }
+
+    /// Returns true if `domain` is the relay's hostname or a return path domain, and not an inbound
+    /// domain. Both need a postmaster: DSNs come from the relay's, whatever the pool's own name is.
+    fn is_relay_domain(&self, domain: &Domain) -> bool {
+        let catalog = self.catalog.borrow();
+        let catalog = catalog.as_deref();
+        catalog.is_some_and(|catalog| {
+            let domain = domain.as_str();
+            (catalog.hostname() == Some(domain) || catalog.return_path_tenant(domain).is_some())
+                && catalog.inbound(domain).is_none()
+        })
+    }
+
+    /// Returns the settings of the listener that the client connected to.
+    pub fn listener(&self, peer: &PeerInfo) -> Arc<ListenerSettings> {
+        let all = self.settings().listeners;
+        let found = all.iter().find(|one| match self.config.is_pod {
+            true => one.port == peer.port,
+            false => one.declared_port == peer.port,
+        });
+        let undeclared = || ListenerSettings {
+            name: peer.listener.clone(),
+            port: peer.port,
+            declared_port: peer.port,
+            submission: false,
+            tls: TlsMode::Optional,
+            auth: self.config.auth,
+            cleartext_login_networks: Vec::new(),
+        };
+        Arc::new(found.cloned().unwrap_or_else(undeclared))
+    }
+
+    fn starttls(&self, listener: &ListenerSettings, logins: Option<LoginOffer>) -> StartTls {
+        let certificates = self.config.certificates.as_ref();
+        let usable = certificates.filter(|certificates| certificates.has_usable());
+        match (self.config.starttls, usable) {
+            // Never accept plaintext, even if there is no certificate.
+            (StartTlsPolicy::Required, _) => StartTls::Required,
+            (StartTlsPolicy::Never, _) | (_, None) => StartTls::Off,
+            (_, Some(usable)) => match listener.tls {
+                TlsMode::Required => StartTls::Required,
+                TlsMode::Optional | TlsMode::Implicit if !usable.is_self_signed() => {
+                    StartTls::Offered
+                }
+                TlsMode::Optional if logins.is_some() => StartTls::Offered,
+                TlsMode::Optional | TlsMode::Disabled | TlsMode::Implicit => StartTls::Off,
+            },
+        }
+    }
+
+    /// Builds the SMTP server config for a new session.
+    pub fn smtp_config(&self, client: &policy::Client) -> Arc<smtp::server::Config> {
+        let catalog = self.catalog();
+        let any_login = self.config.any_login.then_some(LoginOffer {
+            in_clear: true,
+            required: false,
+            tokens: false,
+        });
+        let logins = any_login.or_else(|| policy::offer(catalog.as_deref()?, client));
+        let settings = self.settings();
+        let mut config = smtp::server::Config::new(Host::Domain(self.hostname()));
+        config.message_bytes_max = settings.message_size;
+        config.recipients_max = settings.recipients;
+        config.starttls = self.starttls(&client.listener, logins);
+        if let Some(offer) = logins {
+            let is_token =
+                |one: &Mechanism| matches!(one, Mechanism::OAuthBearer | Mechanism::XOAuth2);
+            let usable = Mechanism::ALL.into_iter();
+            config.auth = AuthOffer {
+                mechanisms: usable
+                    .filter(|one| offer.tokens || !is_token(one))
+                    .collect(),
+                allow_plaintext: offer.in_clear,
+                required: offer.required,
+            };
+        }
+        if self.config.any_login {
+            // With SCRAM the server must prove that it knows the password.
+            config.auth.mechanisms = vec![Mechanism::Plain, Mechanism::Login];
+        }
+        config.disabled_extensions = settings
+            .disabled_extensions
+            .iter()
+            .map(|extension| extension.keyword())
+            .collect();
+        if !self.appender.supports_split_messages() {
+            config.disabled_extensions.push("DSN");
+        }
+        config.mark = Some(RelayMark::new(self.appender.queue.view().cluster_id()));
+        config.refuse_early_talkers = !settings.greeting_pause.is_zero();
+        Arc::new(config)
+    }
+}

@@ -1,0 +1,303 @@
+//! Checks beyond the relay decision: block lists at RCPT, then verification and milters at the
+//! final dot.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use message::author::{AuthorError, Authors};
+use message::{Envelope, Mailbox, Reply, ReversePath, Ulid};
+use policy::{Disposition, Verdict, VerificationModes};
+use resource::Catalog;
+use smtp::server::Commit;
+use verify::dmarc::Policy;
+use verify::{Outcome, Results};
+
+use super::{SessionDriver, Transaction};
+use crate::append::IncomingMessage;
+use crate::block_lists::BlockListHit;
+use crate::inspect::{Inspection, InspectionPlan};
+use crate::log::Findings;
+use crate::{forged, milters};
+
+/// Why a message does not go to the queue.
+pub(super) enum NotQueued {
+    /// Rejected, with the reply and a reason label for metrics and logs.
+    Refused(Reply, &'static str),
+    /// A milter discarded the message. The client still gets 250.
+    Discarded(Ulid),
+}
+
+impl SessionDriver {
+    /// Returns the client's address for SPF and block lists, or `None` if only a proxy's address is
+    /// known.
+    fn checked_address(&self) -> Option<IpAddr> {
+        self.peer.counted_address(self.node.address_source())
+    }
+
+    /// Rejects a recipient if the client is on a block list and may not relay. The lists are
+    /// queried once per session.
+    pub(super) async fn check_block_lists(&mut self, recipient: &Mailbox) -> io::Result<Verdict> {
+        if self.transaction.is_submission {
+            return Ok(Ok(()));
+        }
+        if self.block_list_hits.is_none() {
+            let lists = self.node.settings().block_lists;
+            let mut listed = Vec::new();
+            if let Some(client) = self.checked_address().filter(|_| !lists.is_empty()) {
+                // Send pending replies before the lookup.
+                self.flush().await?;
+                listed = Box::pin(self.node.block_lists.lookup(&lists, client)).await;
+            }
+            self.block_list_hits = Some(listed);
+        }
+        // RFC 5321 section 4.5.1: a client listed by mistake must be able to reach the postmaster.
+        if recipient.local().eq_ignore_ascii_case("postmaster") {
+            return Ok(Ok(()));
+        }
+        let refusal = self
+            .block_list_hits
+            .iter()
+            .flatten()
+            .find_map(BlockListHit::refusal);
+        Ok(refusal.map_or(Ok(()), Err))
+    }
+
+    /// Starts verification at the first accepted recipient that needs it. The lookups run while the
+    /// content arrives.
+    pub(super) fn begin_verification(&mut self, recipient: &Mailbox) {
+        let Some(catalog) = self.node.catalog() else {
+            return;
+        };
+        if self.transaction.is_submission && !self.is_for_another_tenant(&catalog, recipient) {
+            return;
+        }
+        self.transaction.modes.add(&catalog, recipient);
+        if !self.transaction.modes.verifies() || self.transaction.verification.is_some() {
+            return;
+        }
+        let sender = self.transaction.return_path.as_ref();
+        let sender = sender.and_then(ReversePath::mailbox);
+        let (verifier, helo) = (&self.node.verifier, self.smtp.helo().unwrap_or_default());
+        let verification = match self.checked_address() {
+            Some(client) => verifier.begin(client, helo, sender),
+            None => verifier.begin_without_address(helo, sender),
+        };
+        self.transaction.verification = Some(Box::new(verification));
+    }
+
+    /// Returns true if the recipient is in an inbound domain of a tenant that the client does not
+    /// belong to.
+    fn is_for_another_tenant(&self, catalog: &Catalog, recipient: &Mailbox) -> bool {
+        let Some(inbound) = catalog.inbound(recipient.destination().as_str()) else {
+            return false;
+        };
+        let sender = self.transaction.return_path.as_ref();
+        let sender = sender
+            .and_then(ReversePath::mailbox)
+            .map(Mailbox::destination);
+        let sender = sender.as_ref().map(|domain| domain.as_str());
+        policy::is_external_to(catalog, &self.client(), sender, &inbound.tenant)
+    }
+
+    /// Runs the checks that depend on a submitted message's authors, at the final dot.
+    pub(super) fn check_authors(
+        &self,
+        authors: Result<&Authors, &AuthorError>,
+        transaction: &mut Transaction,
+        incoming: &mut IncomingMessage,
+    ) -> Result<(), NotQueued> {
+        // A failed message already has a reply, and its header may not have been parsed.
+        if incoming.has_failed() {
+            return Ok(());
+        }
+        let refused =
+            |reason| move |refusal: policy::Refusal| NotQueued::Refused(refusal.reply(), reason);
+        let (catalog, client) = (self.catalog().map_err(refused("author"))?, self.client());
+        policy::content(&catalog, &client, authors).map_err(refused("author"))?;
+        self.assign_null_sender(&catalog, authors.ok(), transaction, incoming)
+            .map_err(refused("limit"))?;
+        if let Some(inspection) = &mut incoming.inspection
+            && authors.is_ok_and(|authors| policy::proves_authors(&catalog, &client, authors))
+        {
+            inspection.plan.verification = None;
+        }
+        Ok(())
+    }
+
+    /// Builds the inspection plan before the content starts. Returns `None` if no inspection is
+    /// needed, as for most submitted mail.
+    pub(super) fn plan(
+        &mut self,
+        catalog: &Catalog,
+        envelope: &Envelope,
+    ) -> Option<InspectionPlan> {
+        let settings = catalog.edge().unwrap_or(&self.node.config.settings);
+        let submits = self.transaction.is_submission;
+        let milters = milters::chain(&settings.milters, submits);
+        // Servers of inbound domains trust our authserv-id, regardless of who sent the mail.
+        let is_inbound = |to: &Mailbox| catalog.inbound(to.destination().as_str()).is_some();
+        let removes_forged = !submits || envelope.recipients.iter().any(is_inbound);
+        if !removes_forged && milters.is_empty() {
+            return None;
+        }
+        let id = settings.authentication_id.as_ref();
+        Some(InspectionPlan {
+            id: Arc::clone(id.unwrap_or(&self.hostname)),
+            removes_forged,
+            verification: self.transaction.verification.take(),
+            block_list_fields: self
+                .listings(submits)
+                .iter()
+                .map(BlockListHit::header_field)
+                .collect(),
+            milters,
+        })
+    }
+
+    fn listings(&self, submits: bool) -> &[BlockListHit] {
+        let listed = self.block_list_hits.as_deref().filter(|_| !submits);
+        listed.unwrap_or_default()
+    }
+
+    /// Completes verification and runs milters at the final dot. On success, all content and our
+    /// header fields have been passed on for appending.
+    pub(super) async fn check(
+        &mut self,
+        inspection: Inspection,
+        transaction: &Transaction,
+        incoming: &mut IncomingMessage,
+        commit: &mut Commit,
+        findings: &mut Findings,
+    ) -> Result<(), NotQueued> {
+        let Inspection {
+            plan,
+            mut held,
+            header,
+            ..
+        } = inspection;
+        if let Some(header) = header {
+            commit.header = header;
+        }
+        let listed = self.listings(transaction.is_submission).first();
+        findings.block_list = listed.map(|listed| listed.name.clone());
+        let (mut fields, mut client_name) = (plan.block_list_fields, None);
+        if let Some(verification) = plan.verification {
+            let began = Instant::now();
+            let results = verification.finish().await;
+            metrics::histogram!("postroad_verification_seconds").record(began.elapsed());
+            record_results(&results, findings);
+            enforce_dmarc(transaction.modes, &results)
+                .map_err(|reply| NotQueued::Refused(reply, "dmarc"))?;
+            // A return path that SPF proves is not forged, whatever DMARC says of From.
+            let spf = results.spf().outcome;
+            let is_proven = spf == Outcome::Pass || transaction.owns_return_path;
+            if !is_proven && [spf, results.dmarc().outcome].contains(&Outcome::Fail) {
+                incoming.suppress_dsns();
+            }
+            fields.insert_str(0, &results.field(&plan.id));
+            client_name = results.iprev.name;
+        }
+        // Keep `held` alive so that the content stays counted until it has been passed on.
+        let content = held.as_mut().map(|held| std::mem::take(&mut held.content));
+        let mut content = content.unwrap_or_default();
+        if plan.milters.is_empty() {
+            incoming.prepend(fields.as_bytes());
+            incoming.buffer_content(&content).await;
+            return Ok(());
+        }
+
+        let unreachable = || NotQueued::Refused(Reply::queue_unreachable(), "unreachable");
+        let id = incoming.assign_id().await.ok_or_else(unreachable)?.id;
+        content.reserve_exact(fields.len());
+        content.splice(..0, fields.bytes());
+        let account = self.client().account;
+        let session = milter::SessionInfo {
+            hostname: &self.hostname,
+            listener: &self.listener.name,
+            queue_id: &id.to_string(),
+            client: self.peer.client,
+            client_name: client_name.as_deref(),
+            helo: self.smtp.helo().unwrap_or_default(),
+            tls: self.tls.as_ref().map(|tls| (tls.version, &*tls.cipher)),
+            login: account.as_ref().map(|account| (&*account.username, "")),
+            envelope: &commit.envelope,
+        };
+        let (milters, bytes_max) = (&self.node.milters, self.message_bytes_max);
+        let filtered = milters.filter(&plan.milters, &session, content.into(), bytes_max);
+        let filtered = filtered.await;
+        let decisive = filtered
+            .runs
+            .iter()
+            .rfind(|run| run.metric_label() != "accept");
+        findings.milter = decisive.map(|run| format!("{}: {}", run.name, run.metric_label()));
+        match filtered.verdict {
+            milter::Verdict::Accept => {}
+            milter::Verdict::Refuse(reply) => return Err(NotQueued::Refused(reply, "milter")),
+            milter::Verdict::Discard => return Err(NotQueued::Discarded(id)),
+            milter::Verdict::Hold(_) if !incoming.supports_split_messages() => {
+                return Err(NotQueued::Refused(Reply::cannot_hold(), "milter"));
+            }
+            milter::Verdict::Hold(reason) => {
+                let recipients = transaction.admissions.len();
+                incoming.hold(
+                    transaction
+                        .recipient_budget
+                        .truncate_hold_reason(&reason, recipients),
+                );
+                findings.held = Some(reason);
+            }
+        }
+        let (header, body) = (filtered.message.header(), filtered.message.body());
+        let rest = milters::without_own(header, fields.as_bytes());
+        if rest.is_some() {
+            incoming.prepend(fields.as_bytes());
+        }
+        let header = rest.as_deref().unwrap_or(&header[..]);
+        commit.header = forged::summary(header);
+        if filtered.changed {
+            commit.eight_bit = !header.is_ascii() || !body.is_ascii();
+        }
+        incoming.buffer_content(header).await;
+        incoming.buffer_content(body).await;
+        Ok(())
+    }
+}
+
+/// Records verification results in the metrics and the log findings.
+fn record_results(results: &Results, findings: &mut Findings) {
+    let [spf, dkim, dmarc] = [
+        ("spf", results.spf().outcome),
+        ("dkim", results.dkim_outcome()),
+        ("dmarc", results.dmarc().outcome),
+    ]
+    .map(|(method, outcome)| {
+        let result = outcome.as_str();
+        metrics::counter!("postroad_verification_results_total", "method" => method, "result" => result)
+            .increment(1);
+        Some(result)
+    });
+    (findings.spf, findings.dkim, findings.dmarc) = (spf, dkim, dmarc);
+}
+
+/// Rejects the message if the author's DMARC policy asks for it (RFC 9989 section 5.4) and the
+/// recipients' domains enforce DMARC.
+fn enforce_dmarc(modes: VerificationModes, results: &Results) -> Result<(), Reply> {
+    let dmarc = results.dmarc();
+    let disposition = match results.disposition() {
+        Policy::Reject => Disposition::Reject {
+            domain: dmarc.domain.as_deref().unwrap_or_default(),
+        },
+        Policy::Quarantine => Disposition::Quarantine,
+        Policy::None if dmarc.outcome == Outcome::TempError => Disposition::TempError,
+        Policy::None => Disposition::None,
+    };
+    policy::authentication(modes, disposition).map_err(|refusal| {
+        // Without a domain the fault is in From itself, and there is no policy to name.
+        match results.refusal().filter(|_| dmarc.domain.is_none()) {
+            Some(text) => refusal.reply.with_text(text),
+            None => refusal.reply(),
+        }
+    })
+}

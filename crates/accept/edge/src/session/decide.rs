@@ -1,0 +1,335 @@
+//! Answers the SMTP session's policy questions using the `policy` crate and the current catalog.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Instant;
+
+use message::{Envelope, Mailbox, RecipientDsn, Reply, ReversePath};
+use policy::{Admission, Recipient, Refusal, Verdict};
+use resource::Catalog;
+use smtp::server::{Answer, Commit, Question};
+
+use super::checks::NotQueued;
+use super::{SessionDriver, Transaction};
+use crate::append::{Client, Outcome};
+use crate::call_forward::CheckContext;
+use crate::lock;
+use crate::log::Findings;
+use crate::quota::QuotaReservation;
+
+impl SessionDriver {
+    pub(super) async fn decide(&mut self, question: Question) -> io::Result<Answer> {
+        let answer = match question {
+            Question::Connect => {
+                self.delay_greeting().await?;
+                self.connect()
+            }
+            Question::Login(login) => return Box::pin(self.log_in(login)).await,
+            Question::Mail(facts) => self.mail(facts.return_path, facts.priority.unwrap_or(0)),
+            Question::Rcpt(recipient, dsn) => self.recipient(&recipient, &dsn).await?,
+            Question::Data(envelope) => self.data(envelope),
+            Question::Commit(commit) => {
+                self.flush().await?;
+                return Ok(self.commit(commit).await);
+            }
+        };
+        Ok(match answer {
+            Ok(()) => Answer::Accept,
+            Err(reply) => Answer::Refuse(reply),
+        })
+    }
+
+    fn connect(&mut self) -> Result<(), Reply> {
+        if self.node.draining.is_cancelled() {
+            return Err(Reply::shutting_down());
+        }
+        let (catalog, client) = (self.node.catalog(), self.client());
+        let verdict = policy::connect(catalog.as_deref(), &client);
+        let is_lenient = verdict.map_err(|refusal| refusal.reply())?;
+        if catalog.is_some_and(|catalog| policy::submits(&catalog, &client)) {
+            self.smtp.trust();
+        } else if is_lenient {
+            self.smtp.expect_login();
+        }
+        Ok(())
+    }
+
+    /// Returns the current catalog, or a refusal if there is none yet.
+    pub(super) fn catalog(&self) -> Verdict<Arc<Catalog>> {
+        let catalog = self.node.catalog();
+        catalog.ok_or_else(|| Refusal::from_reply(Reply::no_configuration()))
+    }
+
+    fn mail(&mut self, return_path: ReversePath, priority: i8) -> Result<(), Reply> {
+        match self.sender(&return_path) {
+            Ok(transaction) => {
+                self.transaction = Transaction {
+                    return_path: Some(return_path),
+                    priority,
+                    ..transaction
+                };
+                Ok(())
+            }
+            Err(refusal) => {
+                self.log().sender_refused(&return_path, &refusal);
+                Err(refusal.reply())
+            }
+        }
+    }
+
+    /// Checks the sender and starts a transaction with its quota and relay permission.
+    fn sender(&self, return_path: &ReversePath) -> Verdict<Transaction> {
+        let (catalog, client) = (self.catalog()?, self.client());
+        policy::sender(&catalog, &client, return_path)?;
+        let edges = self.node.appender.queue.edges();
+        let quota = policy::quota(&catalog, &client, return_path, edges)?;
+        if let Some(quota) = &quota {
+            lock(&self.node.hourly).check(quota, 1, Instant::now())?;
+        }
+        let domain = return_path.mailbox().map(Mailbox::destination);
+        let domain = domain.as_ref().map(|domain| domain.as_str());
+        Ok(Transaction {
+            is_submission: policy::submits(&catalog, &client),
+            owns_return_path: policy::may_relay(&catalog, &client, domain),
+            quota,
+            ..Transaction::default()
+        })
+    }
+
+    async fn recipient(
+        &mut self,
+        recipient: &Mailbox,
+        dsn: &RecipientDsn,
+    ) -> io::Result<Result<(), Reply>> {
+        let postmaster = self.node.postmaster(recipient);
+        let mailbox = postmaster.as_ref().unwrap_or(recipient);
+        let feedback = self.feedback(mailbox);
+        let is_feedback = feedback.is_some();
+        let mut verdict = feedback.unwrap_or_else(|| self.admission(mailbox, postmaster.is_some()));
+        if verdict.is_ok()
+            && let Err(refusal) = self.check_block_lists(recipient).await?
+        {
+            verdict = Err(refusal);
+        }
+        if verdict.is_ok()
+            && !is_feedback
+            && postmaster.is_none()
+            && let Err(refusal) = self.check_recipient_exists(mailbox).await?
+        {
+            verdict = Err(refusal);
+        }
+        let taken = verdict.and_then(|admission| self.add_recipient(mailbox, admission, dsn));
+        self.transaction.is_feedback |= is_feedback && taken.is_ok();
+        if taken.is_ok() {
+            self.begin_verification(mailbox);
+        }
+        Ok(taken.map_err(|refusal| {
+            let code = refusal.reply.code.to_string();
+            metrics::counter!("postroad_refused_recipients_total", "code" => code).increment(1);
+            let from = self.transaction.return_path.as_ref();
+            self.log().recipient_refused(from, recipient, &refusal);
+            refusal.reply_for(recipient)
+        }))
+    }
+
+    /// Decides whether mail to `taker` is accepted, and for which tenant and class.
+    fn admission(&self, taker: &Mailbox, postmaster: bool) -> Verdict<Admission> {
+        let return_path = self.transaction.return_path.as_ref();
+        let sender = return_path.and_then(ReversePath::mailbox);
+        let sender = sender.map(|mailbox| mailbox.destination());
+        let first = self.transaction.admissions.first();
+        let question = Recipient {
+            sender: sender.as_ref().map(|domain| domain.as_str()),
+            destination: &taker.destination(),
+            postmaster,
+            admitted: first.filter(|_| !self.node.appender.supports_split_messages()),
+        };
+        let (catalog, client) = (self.catalog()?, self.client());
+        let admission = policy::recipient(&catalog, &client, question).map_err(|refusal| {
+            let source = self.node.address_source();
+            self.peer
+                .explain(source, &catalog, question.sender, refusal)
+        })?;
+        // The administrator chose the postmaster's address.
+        if !postmaster {
+            policy::routing(taker, &admission)?;
+        }
+        Ok(admission)
+    }
+
+    /// Rejects a nonexistent recipient in an inbound domain.
+    async fn check_recipient_exists(&mut self, recipient: &Mailbox) -> io::Result<Verdict> {
+        let catalog = match self.catalog() {
+            Ok(catalog) => catalog,
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        let targets = match policy::recipient_exists(&catalog, recipient) {
+            Ok(Some(targets)) => targets,
+            Ok(None) => return Ok(Ok(())),
+            Err(refusal) => return Ok(Err(refusal)),
+        };
+        // Send pending replies before the recipient check.
+        self.flush().await?;
+        let asker = CheckContext {
+            hostname: &self.hostname,
+            detail: self.node.log_addresses(),
+            catalog: &catalog,
+        };
+        let check = Box::pin(
+            self.node
+                .call_forward
+                .verify_recipient(&targets, recipient, asker),
+        );
+        Ok(check.await.map_err(|refused| {
+            let reply = Reply::unknown_recipient().with_text(refused.text.to_string());
+            Refusal::new(reply, &*refused.reason)
+        }))
+    }
+
+    /// Adds a recipient to the transaction if the quota and size limits allow it.
+    fn add_recipient(
+        &mut self,
+        mailbox: &Mailbox,
+        admission: Admission,
+        dsn: &RecipientDsn,
+    ) -> Verdict {
+        let transaction = &mut self.transaction;
+        if let Some(quota) = &transaction.quota {
+            let recipients = transaction.admissions.len() + 1;
+            lock(&self.node.hourly).check(quota, recipients, Instant::now())?;
+        }
+        if !transaction
+            .recipient_budget
+            .try_reserve(mailbox, &admission, dsn)
+        {
+            return Err(Refusal::too_many_recipients());
+        }
+        transaction.admissions.push(admission);
+        Ok(())
+    }
+
+    fn data(&mut self, envelope: Arc<Envelope>) -> Result<(), Reply> {
+        let admissions = self.transaction.admissions.clone();
+        // The session asks only after a recipient was accepted.
+        if admissions.len() != envelope.recipients.len() {
+            return Err(Reply::try_again());
+        }
+        if let Some(quota) = &self.transaction.quota {
+            let counted = QuotaReservation::new(self.node.clone(), quota.clone(), admissions.len());
+            let counted = counted.map_err(|refusal| {
+                self.log().sender_refused(&envelope.return_path, &refusal);
+                refusal.reply()
+            })?;
+            self.transaction.quota_reservation = Some(counted);
+        }
+        let mut envelope = Arc::unwrap_or_clone(envelope);
+        // The sender may be forged, so the queue must never report to it.
+        if self.transaction.is_feedback {
+            envelope.return_path = ReversePath::Null;
+        }
+        for recipient in &mut envelope.recipients {
+            if let Some(postmaster) = self.node.postmaster(recipient) {
+                *recipient = postmaster;
+            }
+        }
+        let catalog = self.catalog().map_err(|refusal| refusal.reply())?;
+        let plan = self.plan(&catalog, &envelope);
+        let client = Client {
+            address: self.peer.client.ip(),
+            helo: self.smtp.helo().unwrap_or_default().into(),
+            protocol: self.smtp.protocol(),
+            listener: self.peer.listener.clone(),
+            tls: self.tls.clone(),
+            server_name: self.hostname.clone(),
+            is_submitter: self.transaction.is_submission,
+        };
+        let appender = &self.node.appender;
+        let mut incoming =
+            appender.begin(envelope.into(), admissions, client, self.message_bytes_max);
+        if let Some(plan) = plan {
+            incoming.inspect(plan);
+        }
+        self.transaction.incoming = Some(incoming);
+        Ok(())
+    }
+
+    /// Handles the final dot. Only this function replies 250 to a message, after the append has
+    /// committed or a milter has discarded it.
+    async fn commit(&mut self, mut commit: Commit) -> Answer {
+        let mut transaction = std::mem::take(&mut self.transaction);
+        let Some(mut incoming) = transaction.incoming.take() else {
+            return Answer::Refuse(Reply::try_again());
+        };
+        let mut began = Instant::now();
+        let count = |outcome: &'static str| {
+            metrics::counter!("postroad_accepted_messages_total", "outcome" => outcome)
+                .increment(1);
+        };
+        let authors = incoming.end_header(&mut commit.header).await;
+        let mut checked = self.check_authors(authors.as_ref(), &mut transaction, &mut incoming);
+        let mut findings = Findings::default();
+        if checked.is_ok()
+            && let Some(inspection) = incoming.end_inspection()
+        {
+            checked = Box::pin(self.check(
+                *inspection,
+                &transaction,
+                &mut incoming,
+                &mut commit,
+                &mut findings,
+            ))
+            .await;
+            // DNS lookups and milters have their own latency metrics.
+            began = Instant::now();
+        }
+        match checked {
+            Ok(()) => {}
+            Err(NotQueued::Refused(reply, reason)) => {
+                self.log()
+                    .not_queued(incoming.id(), &commit, &reply, reason, &findings);
+                count(reason);
+                return Answer::Refuse(reply);
+            }
+            Err(NotQueued::Discarded(id)) => {
+                if let Some(counted) = transaction.quota_reservation {
+                    counted.commit();
+                }
+                self.log().discarded(id, &commit, &findings);
+                count("discarded");
+                return Answer::Committed(Reply::queued_as(&id.to_string()));
+            }
+        }
+        let priority = policy::priority(transaction.priority, &transaction.admissions);
+        let outcome = incoming.finish(&commit, priority).await;
+        if let (Outcome::Queued(_) | Outcome::Unknown(_), Some(counted)) =
+            (&outcome, transaction.quota_reservation)
+        {
+            counted.commit();
+        }
+        let seconds = began.elapsed().as_secs_f64();
+        let mut principals = transaction.admissions.into_iter();
+        let principal = principals.find_map(|admission| admission.principal);
+        let log = self.log();
+        let (outcome_label, answer) = match outcome {
+            Outcome::Queued(id) => {
+                log.accepted(id, &commit, principal.as_deref(), seconds, &findings);
+                let reply = match priority == transaction.priority {
+                    true => Reply::queued_as(&id.to_string()),
+                    false => Reply::queued_with_lower_priority(&id.to_string()),
+                };
+                ("queued", Answer::Committed(reply))
+            }
+            Outcome::Refused(id, reply, reason) => {
+                log.not_queued(id, &commit, &reply, reason, &findings);
+                (reason, Answer::Refuse(reply))
+            }
+            Outcome::Unknown(id) => {
+                log.unknown(id, &commit);
+                ("unknown", Answer::CloseSilently)
+            }
+        };
+        count(outcome_label);
+        metrics::histogram!("postroad_append_seconds").record(seconds);
+        answer
+    }
+}

@@ -1,0 +1,22 @@
+//! Integration tests that run an edge between real clients and a fake queue.
+
+mod accept;
+mod block_lists;
+mod cost;
+mod greeting;
+mod logins;
+mod milters;
+mod priority;
+mod proxied;
+mod recipients;
+mod recipients_tls;
+mod self_signed;
+mod spf;
+#[path = "../../../../mail/verify/tests/suite/spf_cases.rs"]
+mod spf_cases;
+mod starting;
+mod submission;
+mod tenants;
+mod tls;
+mod verification;
+mod world;

@@ -1,0 +1,132 @@
+//! The public test suite for SPF (RFC 7208) through a running edge, read back from
+//! `Authentication-Results`.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use dns::Resolver;
+
+use crate::logins::with_account;
+use crate::spf_cases::{Case, scenarios};
+use crate::world::border::{CONTENT, InboundFixture, VERSIONS};
+use crate::world::{Client, catalog};
+
+/// Prints the first SPF result of each field that it is given, as the package `authres` reads it.
+const READER: &str = "
+import sys, authres
+for field in sys.stdin.read().split('\\0'):
+    parsed = authres.AuthenticationResultsHeader.parse(field)
+    assert parsed.authserv_id == 'mx.test'
+    print(next(one.result for one in parsed.results if one.method == 'spf'))
+";
+
+/// Connects to a submission port, the only kind that accepts the two cases with no hostname in
+/// HELO. The client does not log in, so its mail is verified.
+async fn at_a_submission_port(border: &InboundFixture, case: &Case) -> Client {
+    let port = border.world.address.port();
+    let pool = format!(
+        "---\napiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\
+         spec: {{listeners: [{{name: devices, protocol: Submission, port: {port}}}]}}\n"
+    );
+    let declared = &border.world.catalog;
+    let before = declared.send_replace(catalog(&(with_account("") + &pool)));
+    let client = border.connect(&case.client.to_string()).await;
+    declared.send_replace(before);
+    client
+}
+
+/// Returns our `Authentication-Results` field, or `None` if MAIL rejects the case's sender.
+async fn field(border: &InboundFixture, case: &Case) -> Option<String> {
+    let mut client = border.connect(&case.client.to_string()).await;
+    let hello = format!("EHLO {}", case.helo);
+    if !client.command(&hello).await.starts_with("250 ") {
+        client = at_a_submission_port(border, case).await;
+        assert!(client.command(&hello).await.starts_with("250 "));
+    }
+    let reply = client
+        .command(&format!("MAIL FROM:<{}>", case.mail_from))
+        .await;
+    if !reply.starts_with("250 ") {
+        return None;
+    }
+    client.command("RCPT TO:<a@inbound.example>").await;
+    client.command("DATA").await;
+    let stored = border.stored(&client.command(&format!("{CONTENT}.")).await);
+    Some(stored.text.split_once("\r\nReceived: ").unwrap().0.into())
+}
+
+/// Parses the fields with Python's `authres`. Returns `None` if it is not installed.
+fn read_by_authres(fields: &[String]) -> Option<Vec<String>> {
+    let has_it = |python: &&str| {
+        let tried = Command::new(python).args(["-c", "import authres"]).output();
+        tried.is_ok_and(|tried| tried.status.success())
+    };
+    let python = ["python3", "/usr/bin/python3"].into_iter().find(has_it)?;
+    let mut reader = Command::new(python);
+    reader
+        .args(["-c", READER])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped());
+    let mut reader = reader.spawn().unwrap();
+    reader
+        .stdin
+        .take()
+        .unwrap()
+        .write_all(fields.join("\0").as_bytes())
+        .unwrap();
+    let read = reader.wait_with_output().unwrap();
+    assert!(read.status.success(), "authres cannot read a field");
+    let read = String::from_utf8(read.stdout).unwrap();
+    Some(read.lines().map(String::from).collect())
+}
+
+#[tokio::test]
+async fn public_spf_suite_results_appear_in_header() {
+    if let Some(suite) = public_suites::read("rfc7208-tests.yml") {
+        check_suite(&suite, 199, 4).await;
+    }
+}
+
+#[tokio::test]
+async fn local_spf_case_results_appear_in_header() {
+    let suite = include_str!("../../../../mail/verify/tests/suite/spf-cases.yaml");
+    check_suite(suite, 12, 0).await;
+}
+
+/// `invalid` cases have a sender or a greeting that SMTP does not allow.
+async fn check_suite(suite: &str, valid: usize, invalid: usize) {
+    let (mut fields, mut results, mut refused) = (Vec::new(), Vec::new(), Vec::new());
+    for scenario in scenarios(suite) {
+        let adjust =
+            |config: &mut edge::Config| config.resolver = Resolver::scripted(scenario.zone);
+        let border = InboundFixture::with(VERSIONS[0], "", adjust).await;
+        for case in scenario.cases {
+            let Some(field) = field(&border, &case).await else {
+                refused.push(case.name);
+                continue;
+            };
+            let (_, result) = field.split_once("\tspf=").unwrap();
+            let result: String = result
+                .chars()
+                .take_while(char::is_ascii_lowercase)
+                .collect();
+            assert!(case.results.contains(&result), "{}: {field}", case.name);
+            fields.push(field);
+            results.push(result);
+        }
+    }
+    assert_eq!(
+        (results.len(), refused.len()),
+        (valid, invalid),
+        "{refused:?}"
+    );
+    match read_by_authres(&fields) {
+        Some(read) => assert_eq!(read, results),
+        // Write directly, because the test runner captures `eprintln!`.
+        None => std::io::stderr()
+            .write_all(
+                b"skipped: reading the fields with Python's authres; install python3-authres\n",
+            )
+            .unwrap(),
+    }
+}

@@ -1,0 +1,304 @@
+//! Test fixture: an edge on loopback with a fake queue node, using the real queue client, mutual
+//! TLS and SMTP. The fake queue stores and validates messages, and picks its response from the
+//! sender's local part.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use edge::{Config, Edge};
+use fake_queue::{FakeQueue, Reaction, append_answer};
+use message::{Digest, Ulid};
+use proto::ulid;
+use proto::v1::append_request::What;
+use proto::v1::*;
+use resource::Catalog;
+use rpc::client::{ClientConfig, QueueClient};
+use rpc::{NodeTls, Role, pki};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
+
+pub mod border;
+pub mod milter;
+
+/// Default config: loopback clients may send as client.example, and anyone may send to
+/// inbound.example.
+pub const DECLARED: &str = "\
+apiVersion: postroad.dev/v1alpha1
+kind: RelayDomain
+metadata: {name: client}
+spec: {domain: client.example, outbound: {networks: [127.0.0.0/8]}}
+---
+apiVersion: postroad.dev/v1alpha1
+kind: RelayDomain
+metadata: {name: inbound, namespace: other}
+spec: {domain: inbound.example, inbound: {}}
+";
+
+/// The messages and chunks stored in the fake queue.
+#[derive(Default)]
+pub struct StoreContents {
+    pub messages: Vec<(MessageFacts, Bytes)>,
+    pub chunks: HashMap<Ulid, Vec<Bytes>>,
+}
+
+#[derive(Clone, Default)]
+pub struct Store {
+    contents: Arc<Mutex<StoreContents>>,
+    /// Releases a blocked message from `slow@`.
+    pub gate: Arc<Notify>,
+    /// Signalled when a message from `slow@` arrives.
+    pub waiting: Arc<Notify>,
+    /// Chunks are refused.
+    pub chunks_gone: Arc<std::sync::atomic::AtomicBool>,
+}
+
+impl Store {
+    pub fn messages(&self) -> Vec<(MessageFacts, Bytes)> {
+        self.contents.lock().unwrap().messages.clone()
+    }
+
+    pub fn chunk_counts(&self) -> Vec<usize> {
+        self.contents
+            .lock()
+            .unwrap()
+            .chunks
+            .values()
+            .map(Vec::len)
+            .collect()
+    }
+
+    /// Handles an append request. Returns `None` to never respond.
+    async fn take(&self, request: What) -> Option<AppendOutcome> {
+        let append = match request {
+            What::Append(append) => append,
+            What::Abandon(abandon) => {
+                let id = ulid(&abandon.message).unwrap();
+                self.contents.lock().unwrap().chunks.remove(&id);
+                return Some(AppendOutcome::UploadGone);
+            }
+            What::Chunk(chunk) => {
+                if self.chunks_gone.load(std::sync::atomic::Ordering::SeqCst) {
+                    return Some(AppendOutcome::UploadGone);
+                }
+                let id = ulid(&chunk.message).unwrap();
+                let mut contents = self.contents.lock().unwrap();
+                let chunks = contents.chunks.entry(id).or_default();
+                assert_eq!(chunks.len(), chunk.seq as usize, "chunks come in order");
+                assert!(chunk.data.len() <= edge::CHUNK_BYTES_MAX);
+                // Like the real queue, whose message row cannot list more chunks.
+                if chunk.seq >= edge::CHUNKS_MAX {
+                    return Some(AppendOutcome::Invalid);
+                }
+                chunks.push(chunk.data);
+                return Some(AppendOutcome::ChunkStored);
+            }
+        };
+        let facts = append.facts.unwrap();
+        match facts.return_path.split('@').next().unwrap() {
+            "full" => return Some(AppendOutcome::Full),
+            "never" => return None,
+            "stale" => return Some(AppendOutcome::Stale),
+            "conflict" => return Some(AppendOutcome::Conflict),
+            "busy" => return Some(AppendOutcome::Busy),
+            "slow" => {
+                self.waiting.notify_one();
+                self.gate.notified().await;
+            }
+            _ => {}
+        }
+        let mut contents = self.contents.lock().unwrap();
+        let head = facts.head.as_ref().map_or(0, |head| head.size as usize);
+        assert!(append.body.len() <= edge::CHUNK_BYTES_MAX);
+        let body = match facts.chunks {
+            0 => append.body,
+            chunks => {
+                let held = &contents.chunks[&ulid(&facts.message).unwrap()];
+                assert_eq!(held.len(), chunks as usize);
+                assert_eq!(append.body.len(), head);
+                Bytes::from([&append.body[..], &held.concat()].concat())
+            }
+        };
+        assert_eq!(facts.size, body.len() as u64);
+        assert_eq!(facts.digest[..], Digest::compute(&body[head..]).0);
+        if let Some(facts) = &facts.head {
+            assert_eq!(facts.digest[..], Digest::compute(&body[..head]).0);
+        }
+        contents.messages.push((facts, body));
+        Some(AppendOutcome::Created)
+    }
+}
+
+pub struct World {
+    pub store: Store,
+    pub edge: Option<Edge>,
+    pub address: SocketAddr,
+    pub stop: CancellationToken,
+    pub catalog: watch::Sender<Option<Arc<Catalog>>>,
+    _pki: tempfile::TempDir,
+}
+
+pub fn catalog(text: &str) -> Option<Arc<Catalog>> {
+    Some(Arc::new(
+        resource::load_dir(vec![("t.yaml".into(), text.into())]).unwrap(),
+    ))
+}
+
+impl World {
+    pub async fn new() -> World {
+        World::with(|_| {}, Duration::from_secs(120)).await
+    }
+
+    pub async fn with(adjust: impl FnOnce(&mut Config), give_up: Duration) -> World {
+        World::on(Handle::current(), adjust, give_up).await
+    }
+
+    /// Runs the edge on the given runtime, so that its threads can be measured separately.
+    pub async fn on(runtime: Handle, adjust: impl FnOnce(&mut Config), give_up: Duration) -> World {
+        World::start(runtime, 3, adjust, give_up).await
+    }
+
+    /// Starts the fixture with queue state machine `version`. DNS is empty unless `adjust` sets
+    /// another resolver.
+    pub async fn start(
+        runtime: Handle,
+        version: u32,
+        adjust: impl FnOnce(&mut Config),
+        give_up: Duration,
+    ) -> World {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = dir.path().join("ca");
+        pki::init("test", &ca).unwrap();
+        let node = |role, name: &str| {
+            let out = dir.path().join(name);
+            pki::issue(&ca, role, name, &out).unwrap();
+            Arc::new(NodeTls::load(&out).unwrap())
+        };
+        let store = Store::default();
+        let client = ClientConfig {
+            endpoints: vec![serve(store.clone(), node(Role::Queue, "1"), version).await],
+            tls: node(Role::Edge, "edge"),
+            name: "e1".into(),
+        };
+        let listen = vec!["127.0.0.1:0".parse().unwrap()];
+        let mut config = Config::new("e1", resource::ProcessName::explicit("mx.test"), listen);
+        config.resolver = dns::Resolver::scripted(dns::Scripted::new());
+        adjust(&mut config);
+        let (catalog_tx, catalog_rx) = watch::channel(catalog(DECLARED));
+        let stop = CancellationToken::new();
+        let started = stop.clone();
+        let edge = runtime.spawn(async move {
+            let queue = QueueClient::with_append_deadline(client, give_up);
+            edge::start(config, queue, catalog_rx, started).unwrap()
+        });
+        let edge = edge.await.unwrap();
+        let mut readiness = edge.readiness();
+        readiness.wait_for(edge::Readiness::is_ready).await.unwrap();
+        World {
+            store,
+            address: edge.addresses()[0],
+            edge: Some(edge),
+            stop,
+            catalog: catalog_tx,
+            _pki: dir,
+        }
+    }
+
+    /// Connects a client and sends EHLO.
+    pub async fn client(&self) -> Client {
+        let mut client = Client::connect(self.address).await;
+        assert!(client.reply().await.starts_with("220 "));
+        assert!(client.command("EHLO [127.0.0.1]").await.starts_with("250"));
+        client
+    }
+}
+
+/// A minimal line-based SMTP client.
+pub struct Client<S = TcpStream>(pub BufReader<S>);
+
+impl Client {
+    pub async fn connect(address: SocketAddr) -> Client {
+        let socket = TcpStream::connect(address).await.unwrap();
+        socket.set_nodelay(true).unwrap();
+        Client(BufReader::new(socket))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
+    /// Returns the last line of the next reply, or an empty string if the connection closed.
+    pub async fn reply(&mut self) -> String {
+        loop {
+            let mut line = String::new();
+            let read = tokio::time::timeout(Duration::from_secs(30), self.0.read_line(&mut line));
+            match read.await.expect("a reply in time") {
+                Ok(n) if n > 0 && line.as_bytes().get(3) == Some(&b'-') => continue,
+                _ => return line.trim_end().to_owned(),
+            }
+        }
+    }
+
+    pub async fn send(&mut self, bytes: &[u8]) {
+        self.0.get_mut().write_all(bytes).await.unwrap();
+    }
+
+    pub async fn command(&mut self, line: &str) -> String {
+        self.send(format!("{line}\r\n").as_bytes()).await;
+        self.reply().await
+    }
+
+    /// Sends MAIL, RCPT and DATA, up to the 354 reply.
+    pub async fn begin(&mut self, from: &str, to: &[&str]) {
+        assert!(
+            self.command(&format!("MAIL FROM:<{from}>"))
+                .await
+                .starts_with("250 ")
+        );
+        for to in to {
+            assert!(
+                self.command(&format!("RCPT TO:<{to}>"))
+                    .await
+                    .starts_with("250 ")
+            );
+        }
+        assert!(self.command("DATA").await.starts_with("354 "));
+    }
+
+    /// Runs a whole transaction and returns the reply to the final dot. `content` is not
+    /// dot-stuffed.
+    pub async fn mail(&mut self, from: &str, to: &[&str], content: &[u8]) -> String {
+        self.begin(from, to).await;
+        self.send(content).await;
+        self.send(b".\r\n").await;
+        self.reply().await
+    }
+
+    /// Reads until the server closes the connection.
+    pub async fn read_to_end(mut self) -> String {
+        let mut rest = String::new();
+        let read = tokio::time::timeout(Duration::from_secs(30), self.0.read_to_string(&mut rest));
+        let _ = read.await.expect("the server closes");
+        rest
+    }
+}
+
+async fn serve(store: Store, tls: Arc<NodeTls>, state_machine: u32) -> String {
+    let alone = |address: &str| Topology {
+        state_machine,
+        ..fake_queue::single_node_topology(address, 4)
+    };
+    FakeQueue::start(tls, alone, Arc::new(store)).await.address
+}
+
+impl fake_queue::Script for Store {
+    async fn append(&self, request: What) -> Reaction<AppendAnswer> {
+        match self.take(request).await {
+            Some(outcome) => Reaction::Answer(append_answer(outcome)),
+            None => Reaction::Nothing,
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Account authorization: who may log in, and which sender and author addresses an account may use.
+
+use std::sync::Arc;
+
+use message::author::{AuthorError, Authors};
+use message::{Mailbox, Reply, ReversePath};
+use resource::{Account, AuthUse, Catalog};
+
+use crate::{Client, Refusal, Verdict};
+
+/// Maximum number of allowed senders listed in a rejection.
+const SENDERS_NAMED_MAX: usize = 3;
+
+/// The AUTH options offered to a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LoginOffer {
+    /// AUTH is allowed without TLS.
+    pub in_clear: bool,
+    /// AUTH is required before sending mail.
+    pub required: bool,
+    /// Bearer tokens are accepted.
+    pub tokens: bool,
+}
+
+/// Returns the AUTH options for a client, or `None` if AUTH is off, or is optional and no accounts
+/// exist.
+pub fn offer(catalog: &Catalog, client: &Client) -> Option<LoginOffer> {
+    let listener = &client.listener;
+    let required = match listener.auth {
+        AuthUse::Off => return None,
+        AuthUse::Optional if !catalog.has_accounts() => return None,
+        AuthUse::Optional => false,
+        AuthUse::Required => true,
+    };
+    let mut networks = listener.cleartext_login_networks.iter();
+    let own = client.address;
+    Some(LoginOffer {
+        in_clear: own.is_some_and(|own| networks.any(|network| network.contains(&own))),
+        required,
+        tokens: catalog.token_issuer().is_some(),
+    })
+}
+
+/// Decides whether a client may log in as its `account`. Without the correct password, the reply
+/// does not reveal whether the account exists or what state it is in.
+///
+/// # Errors
+/// 535 5.7.13 for a suspended account, otherwise 535 5.7.8.
+pub fn login(client: &Client, password_ok: bool) -> Verdict {
+    let reason = match &client.account {
+        None => "no account has this username",
+        Some(account) if password_ok => return may_log_in(account, client),
+        Some(_) => "the password is wrong",
+    };
+    Err(Refusal::new(Reply::auth_failed(), reason))
+}
+
+fn may_log_in(account: &Account, client: &Client) -> Verdict {
+    if account.suspended {
+        let reason = format!("{} is suspended", account.name);
+        return Err(Refusal::new(Reply::account_suspended(), reason));
+    }
+    if !account.may_log_in_from(client.address) {
+        let reason = match client.address {
+            Some(address) => format!("{address} is in none of the networks of {}", account.name),
+            None => format!(
+                "{} logs in from its networks only, and the client's own address is not known",
+                account.name
+            ),
+        };
+        return Err(Refusal::new(Reply::auth_failed(), reason));
+    }
+    Ok(())
+}
+
+/// Returns the current version of the session's account, or `None` if the client is not logged in.
+///
+/// # Errors
+/// 421 4.7.0 if the client could no longer log in or its credential was removed. The client learns
+/// the reason when it reconnects.
+pub(crate) fn current_account<'a>(
+    catalog: &'a Catalog,
+    client: &Client,
+) -> Verdict<Option<&'a Arc<Account>>> {
+    let Some(at_login) = &client.account else {
+        return Ok(None);
+    };
+    let is_same = |now: &&Arc<Account>| {
+        let keeps_credential = match at_login.verifiers.first() {
+            Some(password) => now.verifiers.contains(password),
+            None => now.service_account == at_login.service_account,
+        };
+        now.name == at_login.name && keeps_credential && may_log_in(now, client).is_ok()
+    };
+    match catalog.account(&at_login.username).filter(is_same) {
+        Some(now) => Ok(Some(now)),
+        None => {
+            let reason = format!("{} has changed since the login", at_login.name);
+            Err(Refusal::new(Reply::account_changed(), reason))
+        }
+    }
+}
+
+/// See [`crate::sender`].
+pub(crate) fn owns_sender(catalog: &Catalog, client: &Client, sender: &ReversePath) -> Verdict {
+    let Some(account) = current_account(catalog, client)? else {
+        return Ok(());
+    };
+    match sender {
+        // Applications send DSNs with the null sender. The From field is checked instead.
+        ReversePath::Null => Ok(()),
+        ReversePath::Mailbox(address) => owns(account, address, Reply::sender_not_owned()),
+    }
+}
+
+/// See [`crate::content`].
+pub(crate) fn owns_authors(
+    catalog: &Catalog,
+    client: &Client,
+    authors: Result<&Authors, &AuthorError>,
+) -> Verdict {
+    let Some(account) = current_account(catalog, client)? else {
+        return Ok(());
+    };
+    let authors = authors.map_err(|error| {
+        Refusal::with_visible_reason(Reply::author_not_owned(), error.to_string())
+    })?;
+    authors
+        .all()
+        .try_for_each(|author| owns(account, author, Reply::author_not_owned()))
+}
+
+fn owns(account: &Account, address: &Mailbox, reply: Reply) -> Verdict {
+    if account.may_send_as(address) {
+        return Ok(());
+    }
+    let mut senders = account.senders().map(ToString::to_string);
+    let mut own: Vec<String> = senders.by_ref().take(SENDERS_NAMED_MAX).collect();
+    own.extend(senders.next().map(|_| "...".into()));
+    let reason = format!(
+        "{} may not send as {address}, but as {}",
+        account.name,
+        own.join(", ")
+    );
+    Err(Refusal::with_visible_reason(reply, reason))
+}

@@ -1,0 +1,254 @@
+//! Hourly message and recipient limits, per account or for all networks of a domain together.
+//!
+//! Uses a token bucket: the whole limit may be used at once and refills evenly over the hour.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use message::{Reply, ReversePath};
+use resource::{Catalog, Principal};
+
+use crate::{Client, Refusal, Verdict, account};
+
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// The hourly sending limits of an account or a domain's networks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Quota {
+    /// The quota's owner, such as `account ann@shop of team-a` or `networks of shop.example of
+    /// team-a`.
+    pub owner: Arc<str>,
+    /// Messages per hour, or `None` for no limit.
+    pub messages: Option<u32>,
+    /// Recipients per hour, or `None` for no limit.
+    pub recipients: Option<u32>,
+    /// Edge nodes that share the limits; at least one.
+    pub edges: u32,
+}
+
+/// The limits that hold for mail from `sender`, if there are any.
+///
+/// For the null sender without a login they depend on From: see [`crate::null_sender`] and
+/// [`network_quota`].
+///
+/// # Errors
+/// As [`crate::sender`], if the account has changed since the login.
+pub fn quota(
+    catalog: &Catalog,
+    client: &Client,
+    sender: &ReversePath,
+    edges: u32,
+) -> Verdict<Option<Quota>> {
+    if let Some(account) = account::current_account(catalog, client)? {
+        let quota = Quota {
+            owner: account.name.clone(),
+            messages: account.messages_per_hour,
+            recipients: account.recipients_per_hour,
+            edges,
+        };
+        return Ok(quota.if_limited());
+    }
+    let (Some(address), Some(sender)) = (client.address, sender.mailbox()) else {
+        return Ok(None);
+    };
+    let principal = catalog.outbound_for(address, Some(sender.destination().as_str()));
+    Ok(principal.and_then(|principal| network_quota(principal, edges)))
+}
+
+/// The limits that the networks of a domain share, if there are any.
+pub fn network_quota(principal: &Principal, edges: u32) -> Option<Quota> {
+    let quota = Quota {
+        owner: format!("networks of {} of {}", principal.domain, principal.tenant).into(),
+        messages: principal.messages_per_hour,
+        recipients: principal.recipients_per_hour,
+        edges,
+    };
+    quota.if_limited()
+}
+
+impl Quota {
+    fn if_limited(self) -> Option<Quota> {
+        (self.messages.is_some() || self.recipients.is_some()).then_some(self)
+    }
+}
+
+/// Tracks this edge's quota usage. Each edge gets an equal share of a limit, so a message is
+/// weighted by the number of edges.
+#[derive(Debug, Default)]
+pub struct HourlyLimits {
+    sent: HashMap<Arc<str>, Usage>,
+}
+
+/// Quota that was used and has not yet refilled.
+#[derive(Clone, Copy, Debug)]
+struct Usage {
+    messages: f64,
+    recipients: f64,
+    at: Instant,
+}
+
+impl Usage {
+    fn zero(at: Instant) -> Usage {
+        Usage {
+            messages: 0.0,
+            recipients: 0.0,
+            at,
+        }
+    }
+
+    /// Returns the usage that remains at `now` after refilling.
+    fn at(self, quota: &Quota, now: Instant) -> Usage {
+        let hours = now.saturating_duration_since(self.at).as_secs_f64() / HOUR.as_secs_f64();
+        let left = |sent: f64, limit: Option<u32>| match limit {
+            Some(limit) => (sent - hours * f64::from(limit)).max(0.0),
+            None => 0.0,
+        };
+        Usage {
+            messages: left(self.messages, quota.messages),
+            recipients: left(self.recipients, quota.recipients),
+            at: now,
+        }
+    }
+}
+
+impl HourlyLimits {
+    /// Checks whether one more message with this many recipients is allowed.
+    ///
+    /// # Errors
+    /// 451 4.7.1 with a text that names the limit.
+    pub fn check(&self, quota: &Quota, recipients: usize, now: Instant) -> Verdict {
+        let sent = self.sent(quota, now);
+        let fits = |sent: f64, more: f64, limit: Option<u32>| {
+            // An unused share may be overdrawn, or a message that is larger than a share would
+            // never pass.
+            let weight = if sent > 0.0 { quota.edges } else { 1 };
+            limit.is_none_or(|limit| sent + more * f64::from(weight) <= f64::from(limit))
+        };
+        let refusal = |limit: Option<u32>, what: &str| {
+            let limit = limit.unwrap_or_default();
+            let share = match quota.edges {
+                1 => String::new(),
+                edges => format!("this node's share (1/{edges}) of "),
+            };
+            let reason = format!(
+                "{share}the limit of {limit} {what} an hour is reached for {}; try again later",
+                quota.owner
+            );
+            Err(Refusal::with_visible_reason(Reply::rate_exceeded(), reason))
+        };
+        if !fits(sent.messages, 1.0, quota.messages) {
+            return refusal(quota.messages, "messages");
+        }
+        if !fits(sent.recipients, recipients as f64, quota.recipients) {
+            return refusal(quota.recipients, "recipients");
+        }
+        Ok(())
+    }
+
+    /// Checks the quota and charges the message if it is allowed.
+    ///
+    /// # Errors
+    /// As [`HourlyLimits::check`].
+    pub fn take(&mut self, quota: &Quota, recipients: usize, now: Instant) -> Verdict {
+        self.check(quota, recipients, now)?;
+        let mut sent = self.sent(quota, now);
+        let edges = f64::from(quota.edges);
+        sent.messages += edges;
+        sent.recipients += recipients as f64 * edges;
+        if !self.sent.contains_key(&quota.owner) {
+            // Even an overdrawn share has refilled after one hour per edge.
+            let is_recent =
+                |sent: &Usage| now.saturating_duration_since(sent.at) < HOUR * quota.edges;
+            self.sent.retain(|_, sent| is_recent(sent));
+        }
+        self.sent.insert(quota.owner.clone(), sent);
+        Ok(())
+    }
+
+    /// Refunds a charged message that was not accepted after all.
+    pub fn refund(&mut self, quota: &Quota, recipients: usize) {
+        if let Some(sent) = self.sent.get_mut(&quota.owner) {
+            let edges = f64::from(quota.edges);
+            sent.messages = (sent.messages - edges).max(0.0);
+            sent.recipients = (sent.recipients - recipients as f64 * edges).max(0.0);
+        }
+    }
+
+    fn sent(&self, quota: &Quota, now: Instant) -> Usage {
+        let sent = self.sent.get(&quota.owner).copied();
+        sent.map_or(Usage::zero(now), |sent| sent.at(quota, now))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::now;
+
+    fn quota(owner: &str) -> Quota {
+        Quota {
+            owner: owner.into(),
+            messages: Some(60),
+            recipients: Some(100),
+            edges: 1,
+        }
+    }
+
+    #[test]
+    fn each_edge_has_an_equal_share_and_pays_back_what_it_overdraws() {
+        let (mut limits, start) = (HourlyLimits::default(), now());
+        let ann = Quota {
+            edges: 4,
+            ..quota("account ann")
+        };
+        let taken = (0..60).filter(|_| limits.take(&ann, 1, start).is_ok());
+        assert_eq!(taken.count(), 15);
+        assert_eq!(limits.take(&ann, 100, start + HOUR), Ok(()));
+        assert!(limits.take(&ann, 1, start + 4 * HOUR).is_err());
+        assert_eq!(limits.take(&ann, 1, start + 5 * HOUR), Ok(()));
+    }
+
+    #[test]
+    fn exceeded_limit_is_named_and_refills_evenly() {
+        let (mut limits, start) = (HourlyLimits::default(), now());
+        let (ann, bob) = (quota("account ann"), quota("account bob"));
+        for _ in 0..60 {
+            assert_eq!(limits.take(&ann, 1, start), Ok(()));
+        }
+        let refusal = limits.take(&ann, 1, start).unwrap_err();
+        assert_eq!(
+            refusal.reply().to_string(),
+            "451 4.7.1 the limit of 60 messages an hour is reached for account ann; try again later"
+        );
+        assert_eq!(limits.take(&bob, 1, start), Ok(()), "others go on");
+        let minutes = |n: u64| start + Duration::from_secs(60 * n);
+        let mut taken = |at| (0..60).filter(|_| limits.take(&ann, 1, at).is_ok()).count();
+        assert_eq!(taken(minutes(10)), 10);
+        assert_eq!(taken(minutes(10)), 0);
+        assert_eq!(taken(minutes(80)), 60);
+    }
+
+    #[test]
+    fn recipients_are_limited_and_refunded() {
+        let (mut limits, now) = (HourlyLimits::default(), now());
+        let ann = quota("account ann");
+        assert!(limits.check(&ann, 101, now).is_err());
+        assert_eq!(limits.take(&ann, 99, now), Ok(()));
+        let refusal = limits.take(&ann, 2, now).unwrap_err();
+        assert!(refusal.reason.contains("100 recipients"), "{refusal:?}");
+        limits.refund(&ann, 99);
+        assert_eq!(limits.take(&ann, 100, now), Ok(()));
+    }
+
+    #[test]
+    fn idle_entries_are_evicted_after_an_hour() {
+        let (mut limits, now) = (HourlyLimits::default(), now());
+        for n in 0..10 {
+            let _ = limits.take(&quota(&n.to_string()), 1, now);
+        }
+        assert_eq!(limits.sent.len(), 10);
+        let _ = limits.take(&quota("later"), 1, now + HOUR);
+        assert_eq!(limits.sent.len(), 1);
+    }
+}

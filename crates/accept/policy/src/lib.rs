@@ -1,0 +1,121 @@
+//! An edge node's policy decisions about clients and their mail, as pure functions.
+//!
+//! | stage | function | decides |
+//! |---|---|---|
+//! | connect | [`connect`] | whether the client may connect, and may relay without a login |
+//! | AUTH | [`offer`], [`bearer()`], [`login`] | whether AUTH is offered, which account a token belongs to, and whether the account may log in |
+//! | MAIL | [`sender`] | whether the client may use the sender address |
+//! | RCPT | [`feedback()`], [`recipient`], [`routing`], [`recipient_exists`] | whether the recipient is accepted, and for which tenant |
+//! | end of content | [`content`], [`authentication()`], [`priority`] | whether the client may use the author addresses, DMARC enforcement, and message priority |
+//! | between tenants | [`is_external_to`], [`proves_authors`], [`null_sender`] | which tenant a client or null-sender mail belongs to |
+//!
+//! Each has the form `fn(&Catalog, &Client, input) -> Verdict<T>`, minus unused arguments.
+//! [`Client`] holds the session state. A verdict accepts (`Ok`, with an [`Admission`] per
+//! recipient), holds (an admission with a hold reason), or defers or rejects (a [`Refusal`] with a
+//! 4xx or 5xx reply).
+//!
+//! To add a rule, write a function of this form in its own file and call it with `?` from its
+//! stage's function. Pass in everything it needs: the caller queries DNS and the clock. State that
+//! spans sessions goes in a type whose methods take the time as an argument, like [`HourlyLimits`]
+//! and [`FailedLogins`].
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use message::author::{AuthorError, Authors};
+use message::{Reply, ReversePath};
+use resource::{Account, Catalog, ListenerSettings};
+
+mod account;
+mod authentication;
+mod bearer;
+mod failed_logins;
+mod feedback;
+mod hourly;
+mod recent;
+mod relay;
+mod tenants;
+mod verdict;
+
+#[cfg(test)]
+mod tests;
+
+pub use account::{LoginOffer, login, offer};
+pub use authentication::{Disposition, VerificationModes, authentication};
+pub use bearer::{bearer, is_token};
+pub use failed_logins::FailedLogins;
+pub use feedback::feedback;
+pub use hourly::{HourlyLimits, Quota, network_quota, quota};
+pub use recent::RecentCache;
+pub use relay::{Recipient, may_relay, recipient, recipient_exists, routing};
+pub use tenants::{is_external_to, null_sender, proves_authors, readmit};
+pub use verdict::{Admission, Refusal, Verdict};
+
+/// The state of an SMTP client that policy decisions depend on.
+#[derive(Clone, Debug)]
+pub struct Client {
+    /// Settings of the listener that the client connected to.
+    pub listener: Arc<ListenerSettings>,
+    /// The client's own address. `None` if a proxy hides it, in which case no network rule matches.
+    pub address: Option<IpAddr>,
+    /// The connection is under TLS.
+    pub tls: bool,
+    /// The account as it was at login ([`Account::logged_in_with`]), or the account now being
+    /// authenticated.
+    pub account: Option<Arc<Account>>,
+}
+
+/// Checks a new connection. `catalog` is `None` until the first config arrives. Returns true if the
+/// client may relay or is expected to log in, so its syntax errors are tolerated.
+///
+/// # Errors
+/// 421 4.3.2 while there is no configuration.
+pub fn connect(catalog: Option<&Catalog>, client: &Client) -> Verdict<bool> {
+    let Some(catalog) = catalog else {
+        return Err(Refusal::from_reply(Reply::no_configuration()));
+    };
+    // Old devices must get as far as the login.
+    let logs_in = client.listener.submission && offer(catalog, client).is_some();
+    Ok(logs_in || submits(catalog, client))
+}
+
+/// Returns true if the client is logged in or may relay from its network. Its mail is then a
+/// submission (RFC 6409) and gets its header repaired.
+pub fn submits(catalog: &Catalog, client: &Client) -> bool {
+    let own = client.address;
+    client.account.is_some() || own.is_some_and(|own| catalog.has_principal(own))
+}
+
+/// Checks the MAIL FROM address.
+///
+/// # Errors
+/// 553 5.7.1 if the account may not use the address.
+pub fn sender(catalog: &Catalog, client: &Client, sender: &ReversePath) -> Verdict {
+    account::owns_sender(catalog, client, sender)
+}
+
+/// Checks the message's authors at the end of the content.
+///
+/// # Errors
+/// 550 5.7.1 if the account may not use an author address.
+pub fn content(
+    catalog: &Catalog,
+    client: &Client,
+    authors: Result<&Authors, &AuthorError>,
+) -> Verdict {
+    account::owns_authors(catalog, client, authors)
+}
+
+/// Returns the effective priority for the MT-PRIORITY value `requested`. `admissions` has one entry
+/// per recipient.
+///
+/// Any client may lower the priority. Only submitters may exceed 0 (RFC 6710 section 4.1), and only
+/// for their own tenant's mail. A message has one priority, so a single recipient without a
+/// principal lowers it for all.
+pub fn priority(requested: i8, admissions: &[Admission]) -> i8 {
+    let is_own = |admission: &Admission| admission.principal.is_some();
+    match requested <= 0 || admissions.iter().all(is_own) {
+        true => requested,
+        false => 0,
+    }
+}

@@ -1,0 +1,158 @@
+//! The relay decision for one RCPT command.
+
+use std::sync::Arc;
+
+use message::{Destination, Mailbox, Reply};
+use resource::{Catalog, Recipients, Target};
+
+use crate::{Admission, Client, Refusal, Verdict, account};
+
+/// The inputs to the decision on one RCPT command.
+#[derive(Clone, Copy, Debug)]
+pub struct Recipient<'a> {
+    /// The domain of MAIL FROM (lower-case A-label, or a literal with its brackets); `None`: the
+    /// null path.
+    pub sender: Option<&'a str>,
+    /// Where the recipient's mail goes.
+    pub destination: &'a Destination,
+    /// The destination is that of the relay's configured postmaster.
+    pub postmaster: bool,
+    /// The first recipient's admission, if the queue format allows only one tenant and class per
+    /// message.
+    pub admitted: Option<&'a Admission>,
+}
+
+/// The account or permitted network responsible for a client's mail.
+struct Owner<'a> {
+    tenant: &'a Arc<str>,
+    class: &'a Arc<str>,
+    name: &'a Arc<str>,
+}
+
+/// Decides whether a recipient is accepted, and for which tenant.
+///
+/// The first match applies: (1) the recipient's domain is inbound, or the address is our
+/// postmaster's, which anyone must be able to reach (RFC 5321 section 4.5.1); (2) the client is
+/// logged in and passed [`crate::sender`]; (3) the client is not logged in but its network may send
+/// from the MAIL FROM domain, or from any domain for the null sender; (4) 550 5.7.1.
+///
+/// # Errors
+/// All errors are policy rejections: 550 5.7.1 if relaying is denied. With an older stored format,
+/// 452 4.5.3 for a recipient of another tenant or class (RFC 5321 section 4.5.3.1.10 tells the
+/// client to resend; some do not).
+pub fn recipient(
+    catalog: &Catalog,
+    client: &Client,
+    recipient: Recipient<'_>,
+) -> Verdict<Admission> {
+    let owner = owner(catalog, client, recipient.sender)?;
+    let admission = match catalog.inbound(recipient.destination.as_str()) {
+        Some(inbound) => Admission {
+            tenant: inbound.tenant.clone(),
+            class: inbound.class.clone(),
+            principal: owner
+                .filter(|owner| *owner.tenant == inbound.tenant)
+                .map(|owner| owner.name.clone()),
+            hold: None,
+        },
+        None if recipient.postmaster => Admission::default(),
+        None => match owner {
+            Some(owner) => Admission {
+                tenant: owner.tenant.clone(),
+                class: owner.class.clone(),
+                principal: Some(owner.name.clone()),
+                hold: None,
+            },
+            None => return Err(denied(catalog, client, recipient.sender)),
+        },
+    };
+    match recipient.admitted {
+        Some(first) if first.tenant != admission.tenant || first.class != admission.class => {
+            Err(Refusal::new(
+                Reply::other_tenant(),
+                format!(
+                    "its mail is {}/{}, and that of the first recipient {}/{}: the client sends it again in a transaction of its own",
+                    admission.tenant, admission.class, first.tenant, first.class
+                ),
+            ))
+        }
+        // The first recipient's admission applies to the whole transaction, including in the log.
+        Some(first) => Ok(first.clone()),
+        None => Ok(admission),
+    }
+}
+
+fn owner<'a>(
+    catalog: &'a Catalog,
+    client: &Client,
+    sender: Option<&str>,
+) -> Verdict<Option<Owner<'a>>> {
+    if let Some(account) = account::current_account(catalog, client)? {
+        return Ok(Some(Owner {
+            tenant: &account.tenant,
+            class: &account.class,
+            name: &account.name,
+        }));
+    }
+    let own = client.address;
+    let principal = own.and_then(|own| catalog.outbound_for(own, sender));
+    Ok(principal.map(|principal| Owner {
+        tenant: &principal.tenant,
+        class: &principal.class,
+        name: &principal.name,
+    }))
+}
+
+/// Whether the client may send from this domain, or with the null sender, to anybody.
+pub fn may_relay(catalog: &Catalog, client: &Client, sender: Option<&str>) -> bool {
+    owner(catalog, client, sender).is_ok_and(|owner| owner.is_some())
+}
+
+/// Refuses `bob%else.example@ours`, `else.example!bob@ours` and `"bob@else.example"@ours`, unless
+/// the mail is the tenant's own. The domain's mail server may trust us and forward it to anybody.
+///
+/// # Errors
+/// 550 5.7.1.
+pub fn routing(recipient: &Mailbox, admission: &Admission) -> Verdict {
+    if admission.principal.is_none() && recipient.local().contains(['%', '!', '@']) {
+        return Err(Refusal::from_reply(Reply::routed_recipient()));
+    }
+    Ok(())
+}
+
+/// Checks that a recipient in an inbound domain exists. Returns the servers to query if the domain
+/// uses call-forward verification.
+///
+/// # Errors
+/// 550 5.1.1.
+pub fn recipient_exists(catalog: &Catalog, recipient: &Mailbox) -> Verdict<Option<Arc<[Target]>>> {
+    let Some(inbound) = catalog.inbound(recipient.destination().as_str()) else {
+        return Ok(None);
+    };
+    if !inbound.recipients.accepts(recipient) {
+        let reason = "it is not in `inbound.recipients` of its RelayDomain";
+        return Err(Refusal::new(Reply::unknown_recipient(), reason));
+    }
+    // RFC 5321 section 4.5.1.
+    let is_postmaster = recipient.local().eq_ignore_ascii_case("postmaster");
+    let uses_call_forward = inbound.recipients == Recipients::CallForward && !is_postmaster;
+    Ok(uses_call_forward.then(|| inbound.targets.clone()))
+}
+
+/// Builds the "relaying denied" rejection.
+fn denied(catalog: &Catalog, client: &Client, sender: Option<&str>) -> Refusal {
+    let reason = match (client.address, sender) {
+        (None, _) => {
+            "the client's own address is not known, so no network of a RelayDomain counts".into()
+        }
+        (Some(client), Some(sender)) => {
+            format!("no RelayDomain lets {client} send as @{sender}")
+        }
+        (Some(client), None) => format!("no RelayDomain lets {client} send"),
+    };
+    let own = client.address;
+    Refusal {
+        reveal_reason: own.is_some_and(|own| catalog.has_principal(own)),
+        ..Refusal::new(Reply::relay_denied(), reason)
+    }
+}

@@ -1,0 +1,131 @@
+//! Event filters for queries.
+
+use message::Ulid;
+
+use crate::event::{Detail, Event, Kind};
+
+/// Conditions that must all hold. The default matches every event.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Filter {
+    /// The queue id.
+    pub message: Option<Ulid>,
+    /// The `Message-ID` header field.
+    pub message_id: Option<String>,
+    /// An address, or `@domain`.
+    pub recipient: Option<String>,
+    /// An address, `@domain`, or `<>` for the null path.
+    pub sender: Option<String>,
+    /// The tenant. It is compared exactly, because access depends on it.
+    pub tenant: Option<String>,
+    /// Any of these classes; empty for all.
+    pub classes: Vec<String>,
+    /// Any of these kinds; empty for all.
+    pub kinds: Vec<Kind>,
+    /// Start of the span, ms since the Unix epoch.
+    pub since_ms: u64,
+    /// End of the span, exclusive; 0 leaves it open.
+    pub until_ms: u64,
+}
+
+impl Filter {
+    /// Returns true if the event matches, ignoring ASCII case and angle brackets. A gap matches
+    /// whenever its time span overlaps, since it may hide any event.
+    pub fn matches(&self, event: &Event) -> bool {
+        let overlaps = |start_ms: u64| {
+            event.time_ms >= self.since_ms && (self.until_ms == 0 || start_ms < self.until_ms)
+        };
+        if let Detail::Gap(gap) = &event.detail {
+            return overlaps(gap.since_ms);
+        }
+        overlaps(event.time_ms)
+            && (self.kinds.is_empty() || self.kinds.contains(&event.kind))
+            && self.message.is_none_or(|id| id == event.message)
+            && self
+                .tenant
+                .as_deref()
+                .is_none_or(|tenant| tenant == &*event.tenant)
+            && (self.classes.is_empty()
+                || self.classes.iter().any(|class| same(class, &event.class)))
+            && self
+                .message_id
+                .as_deref()
+                .is_none_or(|id| same(id, &event.message_id))
+            && self
+                .recipient
+                .as_deref()
+                .is_none_or(|to| covers(to, &event.recipient))
+            && self
+                .sender
+                .as_deref()
+                .is_none_or(|from| covers(from, &event.sender))
+    }
+}
+
+/// Strips surrounding whitespace and angle brackets from an address or `Message-ID`.
+pub fn trim_angle_brackets(text: &str) -> &str {
+    text.trim_matches(|c: char| c.is_ascii_whitespace() || c == '<' || c == '>')
+}
+
+fn same(a: &str, b: &str) -> bool {
+    trim_angle_brackets(a).eq_ignore_ascii_case(trim_angle_brackets(b))
+}
+
+fn covers(pattern: &str, address: &str) -> bool {
+    match (
+        trim_angle_brackets(pattern).strip_prefix('@'),
+        address.rsplit_once('@'),
+    ) {
+        (Some(wanted), Some((_, domain))) => same(wanted, domain),
+        _ => same(pattern, address),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::event::Gap;
+
+    #[test]
+    fn filter_checks_each_condition_and_gaps_match_by_time() {
+        let event = Event {
+            time_ms: 50,
+            recipient: "Bob@else.example".into(),
+            message_id: "<A1@shop.example>".into(),
+            tenant: "shop".into(),
+            ..Event::default()
+        };
+        let gap = Event {
+            time_ms: 60,
+            kind: Kind::Gap,
+            detail: Detail::Gap(Gap {
+                since_ms: 40,
+                ..Gap::default()
+            }),
+            ..Event::default()
+        };
+        let check = |edit: fn(&mut Filter)| {
+            let mut filter = Filter::default();
+            edit(&mut filter);
+            (filter.matches(&event), filter.matches(&gap))
+        };
+        let (both, only_gap) = ((true, true), (false, true));
+        assert_eq!(
+            check(|f| f.recipient = Some("<bob@ELSE.example>".into())),
+            both
+        );
+        assert_eq!(check(|f| f.recipient = Some("@else.example".into())), both);
+        assert_eq!(check(|f| f.sender = Some("<>".into())), both);
+        assert_eq!(
+            check(|f| f.message_id = Some("a1@shop.example".into())),
+            both
+        );
+        assert_eq!(check(|f| f.since_ms = 50), both);
+        assert_eq!(check(|f| f.recipient = Some("@example".into())), only_gap);
+        assert_eq!(check(|f| f.tenant = Some("Shop".into())), only_gap);
+        assert_eq!(check(|f| f.kinds = vec![Kind::Bounced]), only_gap);
+        assert_eq!(check(|f| f.classes = vec!["bulk".into()]), only_gap);
+        assert_eq!(check(|f| f.until_ms = 50), only_gap);
+        assert_eq!(check(|f| f.until_ms = 40), (false, false));
+        assert_eq!(check(|f| f.since_ms = 61), (false, false));
+    }
+}

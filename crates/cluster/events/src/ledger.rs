@@ -1,0 +1,45 @@
+//! Reconstructs the queue's contents from events alone. Tests compare the result with the real
+//! queue.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use message::Ulid;
+
+use crate::event::{Event, Kind};
+
+/// Queue state rebuilt by replaying each message's events in order. Queue items are keyed by
+/// message id and item number.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Ledger {
+    /// For each item, the recipients that were accepted and have no final event.
+    pub open: BTreeMap<(Ulid, u32), Vec<std::sync::Arc<str>>>,
+    /// The items that are held.
+    pub held: BTreeSet<(Ulid, u32)>,
+}
+
+impl Ledger {
+    /// Applies the next event. Fails if it is inconsistent with earlier events.
+    pub fn apply(&mut self, event: &Event) -> Result<(), String> {
+        let item = (event.message, event.item);
+        let corrects = event.attempt().is_some_and(|attempt| attempt.corrects);
+        let open = self.open.entry(item).or_default();
+        match (
+            event.kind,
+            open.iter().position(|it| *it == event.recipient),
+        ) {
+            (Kind::Accepted, _) => open.push(event.recipient.clone()),
+            (Kind::LateBounce | Kind::Complained, _) => {}
+            (Kind::Delivered | Kind::Relayed, _) if corrects => {}
+            (_, None) => return Err(format!("no queued recipient matches {event:?}")),
+            (kind, Some(at)) if kind.is_final() => _ = open.remove(at),
+            (Kind::Held, _) => _ = self.held.insert(item),
+            (Kind::Released, _) => _ = self.held.remove(&item),
+            _ => {}
+        }
+        if open.is_empty() {
+            self.open.remove(&item);
+            self.held.remove(&item);
+        }
+        Ok(())
+    }
+}

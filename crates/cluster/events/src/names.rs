@@ -1,0 +1,84 @@
+//! Ids, kinds and reasons as text and as numbers.
+
+use std::fmt;
+use std::str::FromStr;
+
+use crate::event::{EventId, Kind};
+
+impl fmt::Display for EventId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}-{}", self.shard, self.index, self.number)
+    }
+}
+
+impl FromStr for EventId {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parse = || {
+            let mut parts = text.trim().splitn(3, '-');
+            Some(EventId {
+                shard: parts.next()?.parse().ok()?,
+                index: parts.next()?.parse().ok()?,
+                number: parts.next()?.parse().ok()?,
+            })
+        };
+        parse().ok_or_else(|| format!("{text:?} is not an event id; an id looks like 3-1207-0"))
+    }
+}
+
+message::named_enum! {
+    Kind, "a kind of event",
+    Accepted => "accepted",
+    Delivered => "delivered",
+    Relayed => "relayed",
+    Deferred => "deferred",
+    Bounced => "bounced",
+    Expired => "expired",
+    Suppressed => "suppressed",
+    Held => "held",
+    Released => "released",
+    Dropped => "dropped",
+    LateBounce => "late_bounce",
+    Complained => "complained",
+    Gap => "gap",
+}
+
+#[cfg(test)]
+mod tests {
+    use message::Reason;
+
+    use super::*;
+
+    #[test]
+    fn names_and_numbers_round_trip() {
+        for kind in Kind::ALL {
+            assert_eq!(Kind::from_number(kind as u32), Some(kind));
+            assert_eq!(kind.to_string().parse(), Ok(kind));
+            assert_eq!(format!("{kind:?}").parse(), Ok(kind));
+        }
+        for reason in Reason::ALL {
+            assert_eq!(Reason::from_number(reason as u32), Some(reason));
+            assert_eq!(reason.to_string().parse(), Ok(reason));
+        }
+        assert_eq!(Reason::from_number(0), None);
+        assert!(
+            "sent"
+                .parse::<Kind>()
+                .unwrap_err()
+                .to_string()
+                .contains("delivered")
+        );
+    }
+
+    #[test]
+    fn an_id_has_exactly_three_numbers() {
+        assert_eq!(
+            "3-1207-0".parse::<EventId>().unwrap().to_string(),
+            "3-1207-0"
+        );
+        for text in ["", "3-1207", "3-1207-0-1", "a-1-2", "-1-2"] {
+            assert!(text.parse::<EventId>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! The counters of one report row. They are integers, so sums do not depend on order.
+
+use crate::event::{Detail, Event, Kind};
+use message::Reason;
+
+// Counter numbers are part of the storage and wire formats. Those below `CORRECTED` equal the event
+// kinds' numbers.
+const CORRECTED: u16 = 13;
+/// Base of the bounce counters. A bounce's reason number is added to it.
+const BOUNCED: u16 = 13;
+/// From here on each latency bucket has two counters: delivered, then relayed.
+const LATENCY: u16 = 32;
+/// Counters in use below `LATENCY`.
+const PLAIN: usize = BOUNCED as usize + Reason::Other as usize + 1;
+/// Latency buckets: four for each power of two, up to 99 days.
+const BUCKETS: u16 = 128;
+
+/// Identifies the counter that an event increments: its kind, combined with its reason or latency
+/// bucket.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Counter(pub u16);
+
+impl Counter {
+    /// Every counter has a number below this.
+    pub const COUNT: usize = (LATENCY + 2 * BUCKETS) as usize;
+    /// Counts, in addition to its own counter, a success that replaces a bounce or an expiry.
+    pub const CORRECTED: Self = Self(CORRECTED);
+
+    /// The counter of an event that happened `latency_ms` after acceptance. A gap has none.
+    pub fn new(kind: Kind, reason: Option<Reason>, latency_ms: u64) -> Option<Self> {
+        Some(Self(match kind {
+            Kind::Gap => return None,
+            Kind::Delivered => LATENCY + 2 * bucket(latency_ms),
+            Kind::Relayed => LATENCY + 2 * bucket(latency_ms) + 1,
+            Kind::Bounced => BOUNCED + reason.unwrap_or(Reason::Other) as u16,
+            other => other as u16,
+        }))
+    }
+}
+
+fn bucket(ms: u64) -> u16 {
+    let shift = (ms | 4).ilog2() - 2;
+    (4 * shift as u16 + (ms >> shift) as u16).min(BUCKETS - 1)
+}
+
+fn middle_ms(bucket: u16) -> u64 {
+    let shift = (bucket / 4).saturating_sub(1);
+    (u64::from(bucket - 4 * shift) << shift) + (1 << shift) / 2
+}
+
+/// A histogram of the time from acceptance until a next hop took the message.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct LatencyHistogram {
+    /// Bitmap of the non-empty buckets. Most domains get little mail, so most buckets are empty.
+    used: u128,
+    /// The counts of those buckets, in order.
+    counts: Vec<u64>,
+}
+
+impl LatencyHistogram {
+    /// Records one delivery.
+    pub fn record(&mut self, ms: u64) {
+        self.add(bucket(ms), 1);
+    }
+
+    /// The latency that `percent` (0 to 100) of deliveries did not exceed, within 12.5 %. `None`
+    /// without deliveries.
+    pub fn percentile_ms(&self, percent: f64) -> Option<u64> {
+        let all: f64 = self.counts.iter().map(|count| *count as f64).sum();
+        let rank = (all * percent / 100.0).min(all);
+        let mut seen = 0.0;
+        self.buckets().find_map(|(bucket, count)| {
+            seen += count as f64;
+            (seen >= rank).then(|| middle_ms(bucket))
+        })
+    }
+
+    #[inline]
+    pub(super) fn add(&mut self, bucket: u16, count: u64) {
+        let bit = 1u128 << bucket.min(BUCKETS - 1);
+        let at = (self.used & (bit - 1)).count_ones() as usize;
+        if self.used & bit == 0 {
+            self.used |= bit;
+            self.counts.insert(at, count);
+        } else {
+            self.counts[at] = self.counts[at].saturating_add(count);
+        }
+    }
+
+    pub(super) fn buckets(&self) -> impl Iterator<Item = (u16, u64)> + Clone {
+        let mut left = self.used;
+        self.counts.iter().map(move |count| {
+            let bucket = left.trailing_zeros() as u16;
+            left &= left - 1;
+            (bucket, *count)
+        })
+    }
+}
+
+/// How many events of each kind there were.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Counts {
+    /// Latencies of delivered and relayed recipients.
+    pub latency: LatencyHistogram,
+    pub(super) plain: [u64; PLAIN],
+}
+
+impl Counts {
+    /// Returns the number of events of this kind. Gaps are not counted.
+    pub fn by_kind(&self, kind: Kind) -> u64 {
+        if kind == Kind::Gap {
+            0
+        } else {
+            self.plain[kind as usize]
+        }
+    }
+
+    /// `Bounced` events with this reason. Those without a reason count as `Other`.
+    pub fn bounced(&self, reason: Reason) -> u64 {
+        self.plain[usize::from(BOUNCED) + reason as usize]
+    }
+
+    /// Successes whose recipient is also counted as bounced or expired.
+    pub fn corrected(&self) -> u64 {
+        self.plain[usize::from(CORRECTED)]
+    }
+
+    /// Returns the total number of events.
+    pub fn events(&self) -> u64 {
+        let kinds = &self.plain[..usize::from(CORRECTED)];
+        kinds.iter().copied().fold(0, u64::saturating_add)
+    }
+
+    /// Counts one event.
+    pub fn add(&mut self, event: &Event) {
+        let (reason, corrects) = match &event.detail {
+            Detail::Attempt(attempt) => (attempt.reason, attempt.corrects),
+            _ => (None, false),
+        };
+        let latency_ms = event.time_ms.saturating_sub(event.accepted_ms);
+        if let Some(counter) = Counter::new(event.kind, reason, latency_ms) {
+            self.increase(counter, 1);
+            self.increase(Counter::CORRECTED, corrects.into());
+        }
+    }
+
+    /// Adds to one counter. Unknown counters are ignored.
+    #[inline]
+    pub fn increase(&mut self, Counter(number): Counter, count: u64) {
+        if let Some(number) = number.checked_sub(LATENCY) {
+            self.add_plain(Kind::Delivered as u16 + number % 2, count);
+            self.latency.add(number / 2, count);
+            return;
+        }
+        self.add_plain(number, count);
+        if number > BOUNCED {
+            self.add_plain(Kind::Bounced as u16, count);
+        }
+    }
+
+    /// Adds all counts from `other`.
+    pub fn merge(&mut self, other: &Self) {
+        for (sum, count) in self.plain.iter_mut().zip(other.plain) {
+            *sum = sum.saturating_add(count);
+        }
+        for (bucket, count) in other.latency.buckets() {
+            self.latency.add(bucket, count);
+        }
+    }
+
+    #[inline]
+    pub(super) fn add_plain(&mut self, number: u16, count: u64) {
+        if let Some(sum) = self.plain.get_mut(usize::from(number)) {
+            *sum = sum.saturating_add(count);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn percentiles_are_within_an_eighth() {
+        let mut latency = LatencyHistogram::default();
+        assert_eq!(latency.percentile_ms(50.0), None);
+        (1..=100u64).rev().for_each(|n| latency.record(n.pow(4)));
+        for percent in 1..=100u64 {
+            let found = latency.percentile_ms(percent as f64).unwrap();
+            assert!(
+                found.abs_diff(percent.pow(4)) <= percent.pow(4) / 8,
+                "p{percent}: {found}"
+            );
+        }
+        assert_eq!(middle_ms(bucket(0)), 0);
+        assert_eq!(bucket(u64::MAX), BUCKETS - 1);
+    }
+}

@@ -1,0 +1,115 @@
+//! The fields of an event's JSON form. They are written without an intermediate tree, because
+//! webhooks send every event.
+
+use std::fmt::Display;
+
+use jiff::Timestamp;
+use serde::ser::{Serialize, SerializeMap, Serializer};
+
+use crate::event::{Detail, Event};
+use message::Reason;
+
+impl Serialize for Event {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("id", &DisplayAsString(self.id))?;
+        map.serialize_entry("kind", self.kind.as_str())?;
+        map.serialize_entry("time", &time(self.time_ms))?;
+        if !matches!(self.detail, Detail::Gap(_)) {
+            map.serialize_entry("final", &self.kind.is_final())?;
+            map.serialize_entry("message", &DisplayAsString(self.message))?;
+            map.serialize_entry("item", &self.item)?;
+            map.serialize_entry("message_id", &non_empty(&self.message_id))?;
+            map.serialize_entry("recipient", &*self.recipient)?;
+            map.serialize_entry("sender", &*self.sender)?;
+            map.serialize_entry("tenant", &*self.tenant)?;
+            map.serialize_entry("class", &*self.class)?;
+            map.serialize_entry("accepted_at", &time(self.accepted_ms))?;
+            map.serialize_entry("node", &non_empty(&self.node))?;
+        }
+        let name = match self.detail {
+            Detail::None => return map.end(),
+            Detail::Acceptance(_) => "acceptance",
+            Detail::Attempt(_) => "attempt",
+            Detail::Action { .. } => "action",
+            Detail::Feedback(_) => "feedback",
+            Detail::Gap(_) => "gap",
+        };
+        map.serialize_entry(name, &self.detail)?;
+        map.end()
+    }
+}
+
+impl Serialize for Detail {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        match self {
+            Detail::None => {}
+            Detail::Action { actor, reason } => {
+                map.serialize_entry("actor", &non_empty(actor))?;
+                map.serialize_entry("reason", &non_empty(reason))?;
+            }
+            Detail::Acceptance(it) => {
+                map.serialize_entry("size", &it.size)?;
+                map.serialize_entry("client_address", &non_empty(&it.client_address))?;
+                map.serialize_entry("principal", &non_empty(&it.principal))?;
+                map.serialize_entry("listener", &non_empty(&it.listener))?;
+                map.serialize_entry("tls", &non_empty(&it.tls))?;
+                map.serialize_entry("is_report", &it.is_report)?;
+            }
+            Detail::Attempt(it) => {
+                map.serialize_entry("number", &it.number)?;
+                map.serialize_entry("host", &non_empty(&it.host))?;
+                map.serialize_entry("address", &non_empty(&it.address))?;
+                map.serialize_entry("tls", &non_empty(&it.tls))?;
+                map.serialize_entry("code", &(it.code != 0).then_some(it.code))?;
+                map.serialize_entry("enhanced", &non_empty(&it.enhanced))?;
+                map.serialize_entry("text", &*it.text)?;
+                map.serialize_entry("reason", &it.reason.map(Reason::as_str))?;
+                map.serialize_entry("smart_host", &it.smart_host)?;
+                map.serialize_entry("provider_id", &it.provider_id())?;
+                map.serialize_entry("duration_ms", &it.duration_ms)?;
+                map.serialize_entry("retry_at", &time(it.retry_ms))?;
+                map.serialize_entry("ambiguous", &it.ambiguous)?;
+                map.serialize_entry("corrects", &it.corrects)?;
+            }
+            Detail::Feedback(it) => {
+                map.serialize_entry("reporter", &non_empty(&it.reporter))?;
+                map.serialize_entry("status", &non_empty(&it.status))?;
+                map.serialize_entry("text", &*it.text)?;
+                map.serialize_entry("reason", &it.reason.map(Reason::as_str))?;
+            }
+            Detail::Gap(it) => {
+                map.serialize_entry("first_index", &it.first_index)?;
+                map.serialize_entry("since", &time(it.since_ms))?;
+                map.serialize_entry("cause", &*it.cause)?;
+            }
+        }
+        map.end()
+    }
+}
+
+struct DisplayAsString<T>(T);
+
+impl<T: Display> Serialize for DisplayAsString<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
+    }
+}
+
+struct Time(Timestamp);
+
+impl Serialize for Time {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&format_args!("{:.3}", self.0))
+    }
+}
+
+fn non_empty(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
+}
+
+fn time(ms: u64) -> Option<Time> {
+    let time = Timestamp::from_millisecond(ms.try_into().ok()?).ok()?;
+    (ms != 0).then_some(Time(time))
+}

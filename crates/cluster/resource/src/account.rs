@@ -1,0 +1,146 @@
+//! Submission accounts as edge nodes use them: login lookup and sender permissions.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use message::Mailbox;
+use sasl::Verifier;
+
+use crate::addresses::AddressPattern;
+use crate::catalog::Catalog;
+use crate::wildcard::Declarations;
+
+/// An account that logs in to submit mail.
+#[derive(Clone)]
+pub struct Account {
+    /// For logs and traces: `account ann@shop of team-a`.
+    pub name: Arc<str>,
+    /// The login name, as declared.
+    pub username: Arc<str>,
+    /// The tenant responsible for the account's mail.
+    pub tenant: Arc<str>,
+    /// Class of its mail.
+    pub class: Arc<str>,
+    /// Password verifiers: two during rotation, none if no password is set.
+    pub verifiers: Vec<Verifier>,
+    /// The tenant's ServiceAccount whose tokens authenticate as this account.
+    pub service_account: Option<Arc<str>>,
+    /// Networks allowed to log in. Empty allows all.
+    pub networks: Vec<IpNet>,
+    /// Messages per hour across all edge nodes, or `None` for no limit.
+    pub messages_per_hour: Option<u32>,
+    /// Recipients per hour across all edge nodes, or `None` for no limit.
+    pub recipients_per_hour: Option<u32>,
+    /// The account may not log in.
+    pub suspended: bool,
+    pub(crate) senders: Arc<[AddressPattern]>,
+    /// Domain declarations, for checking which tenant owns a domain.
+    pub(crate) declared: Arc<Declarations>,
+}
+
+impl Account {
+    /// The account as a session remembers it: with the one password that the client showed, or with
+    /// none after a token. The session ends when that credential is withdrawn, even if the account
+    /// keeps another.
+    pub fn logged_in_with(&self, password: Option<Verifier>) -> Arc<Account> {
+        Arc::new(Account {
+            verifiers: password.into_iter().collect(),
+            ..self.clone()
+        })
+    }
+
+    /// Returns true if the account's senders cover `address` and its tenant declares that domain
+    /// for outbound mail.
+    pub fn may_send_as(&self, address: &Mailbox) -> bool {
+        let destination = address.destination();
+        let domain = destination.as_str();
+        let owner = self
+            .declared
+            .sender(domain)
+            .map(|declared| &declared.tenant);
+        let mut senders = self.senders.iter();
+        owner == Some(&self.tenant) && senders.any(|sender| sender.covers(address))
+    }
+
+    /// Returns true if the account may log in from `client`, which is `None` if the address is
+    /// unknown.
+    pub fn may_log_in_from(&self, client: Option<IpAddr>) -> bool {
+        let is_inside = |client: IpAddr| {
+            let client = client.to_canonical();
+            self.networks
+                .iter()
+                .any(|network| network.contains(&client))
+        };
+        self.networks.is_empty() || client.is_some_and(is_inside)
+    }
+
+    /// Returns the declared sender patterns.
+    pub fn senders(&self) -> impl Iterator<Item = &AddressPattern> {
+        self.senders.iter()
+    }
+}
+
+impl fmt::Debug for Account {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+/// Accounts indexed by username and by ServiceAccount.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Accounts {
+    by_username: HashMap<String, Arc<Account>>,
+    /// By `namespace/name` of the ServiceAccount.
+    by_service_account: HashMap<String, Arc<Account>>,
+}
+
+impl Accounts {
+    /// Adds an account. On a name conflict, the first account wins.
+    pub fn add(&mut self, account: Account) {
+        let account = Arc::new(account);
+        if let Some(name) = &account.service_account {
+            let name = format!("{}/{name}", account.tenant);
+            let of = self.by_service_account.entry(name);
+            of.or_insert_with(|| account.clone());
+        }
+        let name = normalize_username(&account.username);
+        self.by_username.entry(name).or_insert(account);
+    }
+}
+
+/// Lowercases a username for case-insensitive comparison.
+pub(crate) fn normalize_username(username: &str) -> String {
+    username.to_lowercase()
+}
+
+impl Catalog {
+    /// The account that logs in with this name, in any letter case.
+    pub fn account(&self, username: &str) -> Option<&Arc<Account>> {
+        self.accounts.by_username.get(&normalize_username(username))
+    }
+
+    /// The account that logs in with the tokens of a ServiceAccount.
+    pub fn account_by_service_account(
+        &self,
+        namespace: &str,
+        service_account: &str,
+    ) -> Option<&Arc<Account>> {
+        let name = format!("{namespace}/{service_account}");
+        self.accounts.by_service_account.get(&name)
+    }
+
+    /// Returns true if at least one account exists.
+    pub fn has_accounts(&self) -> bool {
+        !self.accounts.by_username.is_empty()
+    }
+
+    /// All accounts, in the order of their names.
+    pub fn accounts(&self) -> impl Iterator<Item = &Arc<Account>> {
+        let mut all: Vec<_> = self.accounts.by_username.iter().collect();
+        all.sort_by_key(|(name, _)| *name);
+        all.into_iter().map(|(_, account)| account)
+    }
+}

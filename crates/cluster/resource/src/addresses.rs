@@ -1,0 +1,80 @@
+//! Address patterns: a single address, a domain or a wildcard domain.
+
+use std::fmt;
+use std::sync::Arc;
+
+use message::{Host, Mailbox};
+
+use crate::wildcard::{covers, parse_declared};
+
+/// A pattern that matches email addresses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AddressPattern {
+    /// `shop.example`, `*.shop.example` or `*`, as lower-case A-labels.
+    Domain(Arc<str>),
+    /// One address, with its domain as lower-case A-labels.
+    Address {
+        /// The local part, in lowercase.
+        local: Arc<str>,
+        /// The domain.
+        domain: Arc<str>,
+    },
+}
+
+impl AddressPattern {
+    /// Parses `shop.example`, `*.shop.example` or `ann@shop.example`.
+    ///
+    /// # Errors
+    /// Returns a message that describes the expected format.
+    pub fn parse(text: &str) -> Result<AddressPattern, String> {
+        // Other programs write a domain as `@shop.example` or `*@shop.example`.
+        let local = text.strip_prefix('*').unwrap_or(text);
+        let bare = local.strip_prefix('@').unwrap_or(text);
+        if !bare.contains('@') {
+            return parse_declared(bare).map(|domain| AddressPattern::Domain(domain.into()));
+        }
+        let mailbox = Mailbox::parse(bare, true).ok();
+        let mailbox = mailbox.filter(|mailbox| matches!(mailbox.host(), Host::Domain(_)));
+        let mailbox = mailbox.ok_or_else(|| {
+            format!("`{text}` is neither an address nor a domain; write one like ann@shop.example, or shop.example")
+        })?;
+        Ok(AddressPattern::Address {
+            local: mailbox.local().to_lowercase().into(),
+            domain: mailbox.destination().as_str().into(),
+        })
+    }
+
+    /// Returns the domain that must be declared for this pattern.
+    pub fn domain(&self) -> &str {
+        match self {
+            AddressPattern::Domain(domain) | AddressPattern::Address { domain, .. } => domain,
+        }
+    }
+
+    /// Returns true if the pattern matches `address`.
+    pub fn covers(&self, address: &Mailbox) -> bool {
+        let destination = address.destination();
+        let domain = destination.as_str();
+        match self {
+            AddressPattern::Domain(declared) => covers(declared, domain),
+            AddressPattern::Address {
+                local,
+                domain: own_domain,
+            } => {
+                let sent = address.local().to_lowercase();
+                // `ann+orders` matches `ann`, as for declared recipients.
+                let base = sent.split_once('+').map(|(base, _)| base);
+                **own_domain == *domain && (**local == *sent || base == Some(&**local))
+            }
+        }
+    }
+}
+
+impl fmt::Display for AddressPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AddressPattern::Domain(domain) => f.write_str(domain),
+            AddressPattern::Address { local, domain } => write!(f, "{local}@{domain}"),
+        }
+    }
+}

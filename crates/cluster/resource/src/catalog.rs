@@ -1,0 +1,446 @@
+//! The compiled configuration that nodes query.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use message::AddressDetail;
+
+use crate::account::Accounts;
+use crate::address_scope::{ForbiddenAddress, check_next_hop};
+use crate::ca_bundle::CaBundle;
+use crate::delivery_settings::{DEFAULT_POOL, DeliverySettings};
+use crate::edge_settings::EdgeSettings;
+use crate::kind::{EventSettings, RetrySpec, SuppressionSettings, Verification};
+use crate::pacing::{Pacing, SharedLimits};
+use crate::reach::RecipientRestrictions;
+use crate::recipients::Recipients;
+use crate::return_path::ReturnPaths;
+use crate::route::{RetiredRoute, RetiredSender, SmartHost};
+use crate::sink::Sink;
+use crate::target::Target;
+use crate::tenancy::RemovedDeclarations;
+use crate::token_issuer::TokenIssuer;
+use crate::wildcard::Declarations;
+
+/// Settings of a domain that accepts inbound mail.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Inbound {
+    /// The tenant responsible for the mail.
+    pub tenant: Arc<str>,
+    /// Class of the mail.
+    pub class: Arc<str>,
+    /// Servers to deliver to. Empty means MX lookup.
+    pub targets: Arc<[Target]>,
+    /// Which of the domain's addresses exist.
+    pub recipients: Recipients,
+    /// Whether external mail is verified, and whether failures are rejected.
+    pub verification: Verification,
+}
+
+/// The identity under which a permitted network sends mail.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Principal {
+    /// The tenant responsible for the mail.
+    pub tenant: Arc<str>,
+    /// Class of the mail.
+    pub class: Arc<str>,
+    /// For logs and traces: `network 10.0.0.0/8 of example.org`.
+    pub name: Arc<str>,
+    /// The `domain` of the RelayDomain that permits the network. All its networks share one set of
+    /// limits.
+    pub domain: Arc<str>,
+    /// Messages per hour across all edge nodes, or `None` for no limit.
+    pub messages_per_hour: Option<u32>,
+    /// Recipients per hour across all edge nodes, or `None` for no limit.
+    pub recipients_per_hour: Option<u32>,
+}
+
+/// How the mail of one domain is signed (RFC 6376).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DkimSettings {
+    /// The tenant responsible for the mail.
+    pub tenant: Arc<str>,
+    /// The signing domain (`d=`). `*.shop.example` signs for all subdomains with `d=shop.example`.
+    pub domain: Arc<str>,
+    /// Imported keys: the selector and the name of the Secret with the private key.
+    pub keys: Vec<(Arc<str>, Arc<str>)>,
+    /// If no key can sign, defer mail instead of sending it unsigned.
+    pub defer_without_key: bool,
+    /// Header fields to sign in addition to the usual ones, as they were written.
+    pub sign_headers: Arc<[Arc<str>]>,
+}
+
+/// The retry schedule for deferred mail.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RetrySchedule {
+    /// Wait after the first deferral.
+    pub first: Duration,
+    /// The longest wait.
+    pub max: Duration,
+    /// Age at which mail is bounced.
+    pub give_up_after: Duration,
+    /// Age at which a delay notification is sent, or `None` for never.
+    pub delay_notice_after: Option<Duration>,
+}
+
+impl Default for RetrySchedule {
+    fn default() -> RetrySchedule {
+        RetrySchedule::from(&RetrySpec::default())
+    }
+}
+
+impl From<&RetrySpec> for RetrySchedule {
+    fn from(spec: &RetrySpec) -> RetrySchedule {
+        let hours = |n: u32| Duration::from_secs(u64::from(n) * 3600);
+        RetrySchedule {
+            first: Duration::from_secs(spec.first_seconds.into()),
+            max: Duration::from_secs(spec.max_seconds.into()),
+            give_up_after: hours(spec.give_up_after_hours),
+            delay_notice_after: (spec.delay_notice_after_hours > 0)
+                .then(|| hours(spec.delay_notice_after_hours)),
+        }
+    }
+}
+
+/// A network whose clients may send from a domain.
+#[derive(Clone, Debug)]
+pub(crate) struct AllowedSender {
+    pub network: IpNet,
+    pub principal: Principal,
+}
+
+/// The declared configuration, compiled for lookups by nodes. The default relays nothing.
+#[derive(Clone, Debug, Default)]
+pub struct Catalog {
+    /// Why a newer configuration could not be applied, if any.
+    pub(crate) outdated: Option<Arc<str>>,
+    /// Resolves a domain to its declaration. The maps below are keyed by declared name.
+    pub(crate) declared: Arc<Declarations>,
+    pub(crate) removed: RemovedDeclarations,
+    /// The private networks in which next hops may be; `None`: all.
+    pub(crate) next_hop_networks: Option<Vec<IpNet>>,
+    /// Maximum lifetime of a login token. `None` uses the default.
+    pub(crate) token_lifetime_max: Option<Duration>,
+    /// Submission accounts.
+    pub(crate) accounts: Accounts,
+    pub(crate) token_issuer: Option<TokenIssuer>,
+    pub(crate) inbound: HashMap<Arc<str>, Inbound>,
+    /// Routes of removed domains. No new mail is accepted for them.
+    pub(crate) retired: HashMap<Arc<str>, RetiredRoute>,
+    /// Most specific network first, then by tenant and domain: the order in which a null sender
+    /// finds its principal.
+    pub(crate) allowed_senders: Vec<AllowedSender>,
+    /// Indices into `allowed_senders`, by declared domain.
+    pub(crate) senders: HashMap<Arc<str>, Vec<usize>>,
+    /// The pool's smart hosts, in order.
+    pub(crate) smart_hosts: Arc<[SmartHost]>,
+    /// Smart hosts by declared sender domain.
+    pub(crate) smart_hosts_by_domain: HashMap<Arc<str>, Arc<[SmartHost]>>,
+    /// Smart hosts of removed domains, for mail still in the queue.
+    pub(crate) former_senders: Vec<RetiredSender>,
+    /// Token endpoints may be at private addresses.
+    pub(crate) private_token_endpoints: bool,
+    /// Restrictions on which recipients may receive mail.
+    pub(crate) reachable: RecipientRestrictions,
+    pub(crate) resolvers: Vec<SocketAddr>,
+    pub(crate) retry: RetrySchedule,
+    pub(crate) log_addresses: AddressDetail,
+    pub(crate) dkim: Vec<DkimSettings>,
+    pub(crate) edge: Option<EdgeSettings>,
+    /// The relay's hostname.
+    pub(crate) hostname: Option<Arc<str>>,
+    /// The edge nodes' hostname, if their pool sets one.
+    pub(crate) edge_hostname: Option<Arc<str>>,
+    /// The delivery nodes' hostname, if their pool sets one.
+    pub(crate) delivery_hostname: Option<Arc<str>>,
+    pub(crate) delivery: Option<DeliverySettings>,
+    pub(crate) pacing: Arc<Pacing>,
+    pub(crate) events: EventSettings,
+    pub(crate) suppression: SuppressionSettings,
+    pub(crate) sink_networks: Vec<IpNet>,
+    pub(crate) cluster_namespace: Option<String>,
+    pub(crate) sinks: Vec<Arc<Sink>>,
+    pub(crate) return_paths: ReturnPaths,
+    /// By `namespace/secret`; `None`: a directory names the Secret, but lacks it.
+    pub(crate) ca_bundles: HashMap<Arc<str>, Option<CaBundle>>,
+    /// Names of the bundles that the operator marked as a pool's.
+    pub(crate) pool_cas: Vec<Arc<str>>,
+}
+
+impl Catalog {
+    /// Returns a copy that records why a newer configuration could not be applied. `None` marks it
+    /// as current.
+    #[must_use]
+    pub fn with_outdated(&self, reason: Option<&str>) -> Catalog {
+        Catalog {
+            outdated: reason.map(Into::into),
+            ..self.clone()
+        }
+    }
+
+    /// Returns why a newer configuration could not be applied, if any.
+    pub fn outdated(&self) -> Option<&str> {
+        self.outdated.as_deref()
+    }
+
+    /// Returns the inbound settings for `domain` (lowercase A-labels), or `None` if it is not an
+    /// inbound domain.
+    pub fn inbound(&self, domain: &str) -> Option<&Inbound> {
+        self.inbound.get(self.declared.inbound(domain)?)
+    }
+
+    /// Returns the principal of a client at `address` that sends from `domain`. For the null sender
+    /// (`None`), uses the most specific matching network. The caller must ensure that the address
+    /// is the client's own ([`EdgeSettings::client_address`]).
+    pub fn outbound_for(&self, address: IpAddr, domain: Option<&str>) -> Option<&Principal> {
+        let address = address.to_canonical();
+        let found = match domain {
+            Some(domain) => {
+                let declared = self.declared.outbound(domain)?;
+                let mut own = self
+                    .senders
+                    .get(declared)?
+                    .iter()
+                    .map(|&n| &self.allowed_senders[n]);
+                own.find(|allowed| allowed.network.contains(&address))
+            }
+            None => self
+                .allowed_senders
+                .iter()
+                .find(|allowed| allowed.network.contains(&address)),
+        };
+        found.map(|allowed| &allowed.principal)
+    }
+
+    /// Returns true if `address` is in a network that may send from some domain.
+    pub fn has_principal(&self, address: IpAddr) -> bool {
+        self.outbound_for(address, None).is_some()
+    }
+
+    /// Returns true if `address` is in a network that may send from one of this tenant's domains.
+    pub fn permits(&self, tenant: &str, address: IpAddr) -> bool {
+        let address = address.to_canonical();
+        let mut all = self.allowed_senders.iter();
+        all.any(|allowed| {
+            *allowed.principal.tenant == *tenant && allowed.network.contains(&address)
+        })
+    }
+
+    /// Checks whether a connection to a tenant-chosen mail server address is allowed.
+    ///
+    /// # Errors
+    /// Fails if the address is forbidden.
+    pub fn check_next_hop(&self, ip: IpAddr) -> Result<(), ForbiddenAddress> {
+        check_next_hop(ip, self.next_hop_networks.as_deref())
+    }
+
+    /// The smart hosts of the node's pool, which the administrator chose.
+    pub fn pool_smart_hosts(&self) -> &[SmartHost] {
+        &self.smart_hosts
+    }
+
+    /// The bundle that a [`Target::ca`] or [`DeliverySettings::ca`] names; `None` while it has not
+    /// arrived.
+    pub fn ca_bundle(&self, name: &str) -> Option<&CaBundle> {
+        self.ca_bundles.get(name)?.as_ref()
+    }
+
+    /// The bundles of the DeliveryPools' `egress.caSecretName`, for the edges' recipient checks.
+    pub fn pool_ca_bundles(&self) -> Vec<CaBundle> {
+        let own = self.delivery.iter().flat_map(|pool| &pool.ca);
+        let names = own.chain(&self.pool_cas);
+        names
+            .filter_map(|name| self.ca_bundle(name).cloned())
+            .collect()
+    }
+
+    /// Keeps the bundles that only removed domains name, for the mail that still waits.
+    fn keep_ca_bundles_of(&mut self, before: &Catalog) {
+        let targets = self
+            .retired
+            .values()
+            .flat_map(|former| former.targets.iter());
+        let hosts = self
+            .former_senders
+            .iter()
+            .flat_map(|former| former.smart_hosts.iter());
+        let servers = targets.chain(hosts.map(|host| &host.target));
+        for name in servers.filter_map(|server| server.ca.as_ref()) {
+            let entry = self.ca_bundles.entry(name.clone());
+            entry.or_insert_with(|| before.ca_bundle(name).cloned());
+        }
+    }
+
+    /// Keeps signing for a removed domain, unless the same tenant has DKIM settings for it.
+    pub(crate) fn keep_signing(&mut self, former: DkimSettings) {
+        let mut all = self.dkim.iter();
+        if !all.any(|one| (&one.tenant, &one.domain) == (&former.tenant, &former.domain)) {
+            self.dkim.push(former);
+        }
+    }
+
+    /// Carries over state from the previous catalog after a directory reload at `now_ms` (Unix
+    /// milliseconds). Queued mail of removed domains keeps its route and signing for as long as the
+    /// node runs.
+    #[must_use]
+    pub fn carry_over_from(mut self, before: &Catalog, now_ms: u64) -> Catalog {
+        for (domain, former) in &before.retired {
+            self.keep_route(domain, former.clone());
+        }
+        for (domain, inbound) in &before.inbound {
+            if !self.inbound.contains_key(domain) {
+                let targets = inbound.targets.clone();
+                self.keep_route(domain, RetiredRoute::since(now_ms, targets));
+            }
+        }
+        self.keep_senders_of(before);
+        self.keep_ca_bundles_of(before);
+        self.removed = before.removed.clone();
+        for former in before.declared.all() {
+            let live = self.declared.named(&former.domain);
+            if live.is_none_or(|live| live.tenant != former.tenant) {
+                self.removed.add(&former.domain, &former.tenant, now_ms);
+            }
+        }
+        let is_declared = |domain: &str| self.declared.named(domain).is_some();
+        let signed = before.dkim.iter();
+        let gone: Vec<DkimSettings> = signed
+            .filter(|dkim| !is_declared(&dkim.domain))
+            .cloned()
+            .collect();
+        gone.into_iter().for_each(|dkim| self.keep_signing(dkim));
+        self
+    }
+
+    /// The domains whose mail is to be signed.
+    pub fn dkim(&self) -> &[DkimSettings] {
+        &self.dkim
+    }
+
+    /// The `domain` of the RelayDomain that says who may send from a domain: its own, or a
+    /// wildcard.
+    pub fn outbound_declaration(&self, domain: &str) -> Option<&str> {
+        self.declared.outbound(domain).map(|declared| &**declared)
+    }
+
+    /// Returns the retry schedule for deferred mail.
+    pub fn retry(&self) -> &RetrySchedule {
+        &self.retry
+    }
+
+    /// Returns how much of each email address is logged.
+    pub fn log_addresses(&self) -> AddressDetail {
+        self.log_addresses
+    }
+
+    /// Returns the DNS servers to use. Empty means the system's `resolv.conf`.
+    pub fn resolvers(&self) -> &[SocketAddr] {
+        &self.resolvers
+    }
+
+    /// Returns the edge settings, if an EdgePool is declared.
+    pub fn edge(&self) -> Option<&EdgeSettings> {
+        self.edge.as_ref()
+    }
+
+    /// Returns the RelayCluster's hostname, if set. See [`crate::ProcessName`] for a node's
+    /// effective name.
+    pub fn hostname(&self) -> Option<&str> {
+        self.hostname.as_deref()
+    }
+
+    /// Returns the hostname set by the node's EdgePool.
+    pub fn edge_hostname(&self) -> Option<&str> {
+        self.edge_hostname.as_deref()
+    }
+
+    /// Returns the hostname set by the node's DeliveryPool.
+    pub fn delivery_hostname(&self) -> Option<&str> {
+        self.delivery_hostname.as_deref()
+    }
+
+    /// Returns the declared hostnames of the relay's edge nodes. An MX record that names one is a
+    /// loop.
+    pub fn own_names(&self) -> impl Iterator<Item = &str> {
+        let names = [&self.edge_hostname, &self.hostname];
+        names.into_iter().filter_map(|name| name.as_deref())
+    }
+
+    /// Settings of a delivery node: of the DeliveryPool that was declared, else the defaults.
+    pub fn delivery(&self) -> DeliverySettings {
+        self.delivery.clone().unwrap_or_default()
+    }
+
+    /// Providers, tenants' shares and reply rules: the built-in ones, with the RelayCluster's
+    /// changes.
+    pub fn pacing(&self) -> &Arc<Pacing> {
+        &self.pacing
+    }
+
+    /// The name of the node's DeliveryPool, `default` when none is declared, and the limits of all
+    /// its nodes together.
+    pub fn pool_limits(&self) -> (&str, SharedLimits) {
+        match &self.delivery {
+            Some(settings) => (&*settings.pool, settings.pool_limits),
+            None => (DEFAULT_POOL, SharedLimits::default()),
+        }
+    }
+
+    /// Returns true if smart host token endpoints may use loopback and private addresses.
+    pub fn private_token_endpoints(&self) -> bool {
+        self.private_token_endpoints
+    }
+
+    /// How much history queue nodes keep.
+    pub fn events(&self) -> EventSettings {
+        self.events
+    }
+
+    /// How recipients are suppressed automatically.
+    pub fn suppression(&self) -> SuppressionSettings {
+        self.suppression
+    }
+
+    /// The RelayCluster's namespace, whose resources are the administrator's own.
+    pub fn cluster_namespace(&self) -> &str {
+        let declared = self.cluster_namespace.as_deref();
+        declared.unwrap_or(crate::kind::DEFAULT_NAMESPACE)
+    }
+
+    /// Private networks in which webhook receivers may be.
+    pub fn sink_networks(&self) -> &[IpNet] {
+        &self.sink_networks
+    }
+
+    /// Returns true if there are no inbound domains, permitted networks or accounts.
+    pub fn relays_nothing(&self) -> bool {
+        self.inbound.is_empty() && self.allowed_senders.is_empty() && !self.has_accounts()
+    }
+
+    /// Returns the numbers of inbound domains and permitted networks.
+    pub fn counts(&self) -> (usize, usize) {
+        (self.inbound.len(), self.allowed_senders.len())
+    }
+
+    /// Returns the inbound domains by declared name, sorted.
+    pub fn inbound_domains(&self) -> impl Iterator<Item = (&str, &Inbound)> {
+        let mut all: Vec<_> = self.inbound.iter().collect();
+        all.sort_by_key(|(domain, _)| *domain);
+        all.into_iter()
+            .map(|(domain, inbound)| (&**domain, inbound))
+    }
+
+    /// The tenants and domains that may send, for `check` and `status`.
+    pub fn senders(&self) -> impl Iterator<Item = (&str, IpNet, &Principal)> {
+        self.allowed_senders.iter().map(|allowed| {
+            (
+                &*allowed.principal.domain,
+                allowed.network,
+                &allowed.principal,
+            )
+        })
+    }
+}

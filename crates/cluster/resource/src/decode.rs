@@ -1,0 +1,297 @@
+//! Decodes and validates individual documents on a node.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use message::{AddressDetail, Mailbox};
+use prost::Message;
+use sasl::Verifier;
+
+use crate::addresses::AddressPattern;
+use crate::catalog::{Inbound, RetrySchedule};
+use crate::document::{
+    AccountBody, ClusterBody, CredentialBody, DomainBody, KeyBody, LimitsBody, OutboundBody,
+    RetryBody,
+};
+use crate::hostname::parse_hostname;
+use crate::kind::{DkimAlgorithm, EventSettings, RetrySpec, SuppressionSettings, Verification};
+use crate::pacing::Pacing;
+use crate::reach::RecipientRestrictions;
+use crate::recipients::Recipients;
+use crate::route::SmartHost;
+use crate::seal::Sealed;
+use crate::smart_host;
+use crate::target::decode_target;
+use crate::validate::{parse_label, parse_network};
+use crate::wildcard::parse_declared;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Cluster {
+    pub resolvers: Vec<SocketAddr>,
+    pub retry: Option<RetrySchedule>,
+    pub log_addresses: AddressDetail,
+    pub hostname: Option<Arc<str>>,
+    pub private_token_endpoints: bool,
+    pub reachable: RecipientRestrictions,
+    pub events: EventSettings,
+    pub suppression: SuppressionSettings,
+    pub sink_networks: Vec<IpNet>,
+    pub pacing: Arc<Pacing>,
+    pub next_hop_networks: Option<Vec<IpNet>>,
+    pub token_lifetime_max: Option<Duration>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Domain {
+    pub domain: Arc<str>,
+    pub tenant: Arc<str>,
+    pub inbound: Option<Inbound>,
+    pub outbound: Option<Outbound>,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Outbound {
+    pub networks: Vec<IpNet>,
+    pub tenant: Arc<str>,
+    pub class: Arc<str>,
+    /// `Some` if mail should be signed. `Some(true)` defers mail while no key can sign.
+    pub sign: Option<bool>,
+    pub sign_headers: Arc<[Arc<str>]>,
+    pub limits: Limits,
+    pub smart_hosts: Arc<[SmartHost]>,
+    pub return_path: Option<Arc<str>>,
+}
+
+/// A DKIM key, still sealed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Key {
+    /// Lower-case A-label.
+    pub domain: String,
+    /// The record is at `<selector>._domainkey.<domain>`.
+    pub selector: String,
+    /// The signature algorithm.
+    pub algorithm: DkimAlgorithm,
+    /// The key is used for signing. Otherwise it was only distributed in advance.
+    pub active: bool,
+    /// The private key.
+    pub sealed: Sealed,
+}
+
+/// A decoded account, before its domains are resolved.
+#[derive(Clone, Debug)]
+pub(crate) struct Login {
+    pub username: Arc<str>,
+    pub verifiers: Vec<Verifier>,
+    pub senders: Arc<[AddressPattern]>,
+    /// Mail class. `None` uses the class of the first sender's domain.
+    pub class: Option<Arc<str>>,
+    pub networks: Vec<IpNet>,
+    pub limits: Limits,
+    pub suspended: bool,
+    /// The ServiceAccount whose tokens authenticate as this account.
+    pub service_account: Option<String>,
+}
+
+/// Hourly sending limits. `None` means no limit.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Limits {
+    pub messages: Option<u32>,
+    pub recipients: Option<u32>,
+}
+
+pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, String> {
+    M::decode(body).map_err(|error| format!("its octets are no such document: {error}"))
+}
+
+pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, String> {
+    let resolver = |text: &String| {
+        text.parse()
+            .map_err(|_| format!("resolver `{text}` is no address with a port"))
+    };
+    let reachable = reachable(&body)?;
+    Ok(Cluster {
+        resolvers: body
+            .resolvers
+            .iter()
+            .map(resolver)
+            .collect::<Result<_, String>>()?,
+        retry: body.retry.map(retry),
+        log_addresses: match body.log_addresses {
+            0 => AddressDetail::Full,
+            1 => AddressDetail::Domain,
+            // A newer version may add levels. Log too little rather than too much.
+            _ => AddressDetail::None,
+        },
+        hostname: parse_hostname(&body.hostname)?.map(Into::into),
+        private_token_endpoints: body.private_token_endpoints,
+        reachable,
+        events: body
+            .events
+            .map_or_else(EventSettings::default, |events| EventSettings {
+                days: events.days,
+                max_share_percent: events.max_share_percent,
+            }),
+        suppression: body
+            .suppression
+            .map_or_else(SuppressionSettings::default, |rule| SuppressionSettings {
+                automatic: rule.automatic,
+                days: rule.days,
+            }),
+        sink_networks: body
+            .sink_networks
+            .iter()
+            .map(|text| parse_network(text))
+            .collect::<Result<_, _>>()?,
+        pacing: match &body.pacing {
+            Some(pacing) => Arc::new(Pacing::from_body(pacing)?),
+            None => Arc::default(),
+        },
+        next_hop_networks: body
+            .next_hop_networks
+            .map(|list| {
+                list.networks
+                    .iter()
+                    .map(|text| parse_network(text))
+                    .collect()
+            })
+            .transpose()?,
+        token_lifetime_max: body
+            .max_token_lifetime_seconds
+            .map(|seconds| Duration::from_secs(seconds.into())),
+    })
+}
+
+fn reachable(body: &ClusterBody) -> Result<RecipientRestrictions, String> {
+    let only_to = body
+        .declared_only_to()
+        .iter()
+        .map(|text| AddressPattern::parse(text));
+    let catch = body.catch.as_ref().map(|target| decode_target(target, ""));
+    Ok(RecipientRestrictions {
+        only_to: only_to.collect::<Result<_, _>>()?,
+        catch: catch.transpose()?,
+        redirect_to: match body.redirect_to.as_str() {
+            "" => None,
+            to => Some(Mailbox::parse(to, true).map_err(|error| format!("`{to}`: {error}"))?),
+        },
+    })
+}
+
+fn retry(body: RetryBody) -> RetrySchedule {
+    RetrySchedule::from(&RetrySpec {
+        first_seconds: body.first_seconds,
+        max_seconds: body.max_seconds,
+        give_up_after_hours: body.give_up_after_hours,
+        delay_notice_after_hours: body.delay_notice_after_hours,
+    })
+}
+
+pub(crate) fn domain(body: DomainBody) -> Result<Domain, String> {
+    let tenant: Arc<str> = parse_label(&body.tenant)?.into();
+    let inbound = match body.inbound {
+        None => None,
+        Some(inbound) => Some(Inbound {
+            tenant: tenant.clone(),
+            class: parse_label(&inbound.class)?.into(),
+            targets: inbound
+                .targets
+                .iter()
+                .map(|target| decode_target(target, &tenant))
+                .collect::<Result<_, String>>()?,
+            recipients: Recipients::from_body(inbound.recipients),
+            verification: Verification::from_number(inbound.verification),
+        }),
+    };
+    let signing = body.outbound.as_ref().map(OutboundBody::signing);
+    let signing = signing.filter(|signing| signing.sign);
+    let outbound = match body.outbound {
+        None => None,
+        Some(outbound) => Some(Outbound {
+            networks: outbound
+                .networks
+                .iter()
+                .map(|text| parse_network(text))
+                .collect::<Result<_, _>>()?,
+            tenant: tenant.clone(),
+            class: parse_label(&outbound.class)?.into(),
+            sign: signing.map(|signing| signing.defer_unsigned),
+            sign_headers: outbound.sign_headers.into_iter().map(Arc::from).collect(),
+            limits: limits(outbound.limits),
+            return_path: (!outbound.return_path_domain.is_empty())
+                .then(|| outbound.return_path_domain.into()),
+            smart_hosts: outbound
+                .smart_hosts
+                .into_iter()
+                .map(|body| smart_host::from_body(body, &tenant))
+                .collect::<Result<_, String>>()?,
+        }),
+    };
+    Ok(Domain {
+        domain: parse_declared(&body.domain)?.into(),
+        tenant,
+        inbound,
+        outbound,
+    })
+}
+
+pub(crate) fn signing_key(body: KeyBody) -> Result<Key, String> {
+    Ok(Key {
+        domain: parse_declared(body.signed_domain())?,
+        selector: body.selector,
+        algorithm: match body.algorithm {
+            1 => DkimAlgorithm::RSA2048,
+            2 => DkimAlgorithm::Ed25519,
+            other => {
+                return Err(format!(
+                    "this program knows no signing algorithm {other}; upgrade it"
+                ));
+            }
+        },
+        active: body.active,
+        sealed: Sealed {
+            key_id: body.seal,
+            nonce: body.nonce,
+            sealed: body.sealed,
+        },
+    })
+}
+
+pub(crate) fn login(body: AccountBody) -> Result<Login, String> {
+    let verifiers = body.verifiers.iter().map(|text| text.parse::<Verifier>());
+    let networks = body.networks.iter().map(|text| parse_network(text));
+    let senders = body.senders.iter().map(|text| AddressPattern::parse(text));
+    Ok(Login {
+        username: body.username.into(),
+        verifiers: verifiers
+            .collect::<Result<_, _>>()
+            .map_err(|error| error.to_string())?,
+        senders: senders.collect::<Result<_, _>>()?,
+        class: match body.class.as_str() {
+            "" => None,
+            class => Some(parse_label(class)?.into()),
+        },
+        networks: networks.collect::<Result<_, _>>()?,
+        limits: limits(body.limits),
+        suspended: body.suspended,
+        service_account: (!body.service_account.is_empty()).then_some(body.service_account),
+    })
+}
+
+fn limits(body: Option<LimitsBody>) -> Limits {
+    let body = body.unwrap_or_default();
+    let some = |number: u32| (number > 0).then_some(number);
+    Limits {
+        messages: some(body.messages_per_hour),
+        recipients: some(body.recipients_per_hour),
+    }
+}
+
+pub(crate) fn credential(body: CredentialBody) -> Sealed {
+    Sealed {
+        key_id: body.seal,
+        nonce: body.nonce,
+        sealed: body.sealed,
+    }
+}

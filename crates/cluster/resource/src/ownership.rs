@@ -1,0 +1,327 @@
+//! Decides which RelayDomains' claims to domains are accepted.
+//!
+//! Without this, a tenant that declares `gmail.com` inbound would receive every other tenant's mail
+//! to it. A claim is accepted if its namespace is allowed, ownership is proven where required, no
+//! older claim passes those two checks, and its networks lie inside the cluster's. A claim rejected
+//! for its own invalid settings still reserves the domain, so that a mistake cannot hand it to
+//! another tenant.
+
+use std::collections::{BTreeMap, HashMap};
+
+use ipnet::IpNet;
+use message::Mailbox;
+
+use crate::document::sha256;
+use crate::kind::{Access, DomainOwnership, NamespacesFrom, RelayDomainSpec};
+use crate::return_path;
+use crate::validate::{parse_address, parse_network};
+use crate::wildcard::{EVERY_DOMAIN, apex, owning_declarations, parse_declared};
+
+/// The DNS label of the TXT record that proves domain ownership.
+pub const CHALLENGE_LABEL: &str = "_postroad-challenge";
+/// The label that Kubernetes sets to each namespace's name.
+pub const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
+
+/// The RelayCluster settings that domain claims are checked against.
+#[derive(Clone, Copy, Debug)]
+pub struct Cluster<'a> {
+    /// The RelayCluster's namespace.
+    pub namespace: &'a str,
+    /// The RelayCluster's access rules.
+    pub access: &'a Access,
+}
+
+/// A RelayDomain that refers to the cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct DomainClaim<'a> {
+    /// The RelayDomain's namespace.
+    pub namespace: &'a str,
+    /// The RelayDomain's name.
+    pub name: &'a str,
+    /// `metadata.creationTimestamp`, seconds since 1970.
+    pub created: i64,
+    /// Labels of the RelayDomain's namespace.
+    pub labels: &'a BTreeMap<String, String>,
+    /// The RelayDomain's spec.
+    pub spec: &'a RelayDomainSpec,
+    /// The TXT record from [`challenge`] was found. A DNS timeout keeps the previous value.
+    pub proven: bool,
+}
+
+/// Why a claim is rejected. Provides the reason and message of the `AcceptanceInfo` condition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// The claim's namespace is not allowed.
+    NamespaceNotAllowed {
+        /// The claim's namespace.
+        namespace: String,
+    },
+    /// Ownership of the domain is not proven.
+    OwnershipNotVerified {
+        /// The domain.
+        domain: String,
+    },
+    /// Only the cluster's own namespace may declare `*`.
+    EveryDomain {
+        /// The claim's namespace.
+        namespace: String,
+    },
+    /// Another claim is older.
+    DomainConflict {
+        /// The domain.
+        domain: String,
+        /// `namespace/name` of the winning claim. A tenant may not be allowed to know more.
+        holder: String,
+    },
+    /// A network lies outside the cluster's.
+    NetworkNotAllowed {
+        /// The rejected network.
+        network: String,
+        /// Its position in `spec.outbound.networks`.
+        position: usize,
+    },
+    /// The domain name or a related field is invalid.
+    Invalid {
+        /// What is wrong.
+        text: String,
+    },
+}
+
+impl Refusal {
+    /// The condition's reason.
+    pub fn reason(&self) -> &'static str {
+        match self {
+            Refusal::NamespaceNotAllowed { .. } | Refusal::EveryDomain { .. } => {
+                "NamespaceNotAllowed"
+            }
+            Refusal::OwnershipNotVerified { .. } => "OwnershipNotVerified",
+            Refusal::DomainConflict { .. } => "DomainConflict",
+            Refusal::NetworkNotAllowed { .. } => "NetworkNotAllowed",
+            Refusal::Invalid { .. } => "Invalid",
+        }
+    }
+
+    /// Returns true if the rejected claim still reserves its domain, so that no wildcard covers it
+    /// while the owner fixes the error.
+    pub fn reserves_domain(&self) -> bool {
+        matches!(
+            self,
+            Refusal::NetworkNotAllowed { .. } | Refusal::Invalid { .. }
+        )
+    }
+
+    /// Returns the path of the offending field.
+    pub fn field(&self) -> String {
+        match self {
+            Refusal::NamespaceNotAllowed { .. } => "metadata.namespace".into(),
+            Refusal::OwnershipNotVerified { .. }
+            | Refusal::DomainConflict { .. }
+            | Refusal::EveryDomain { .. }
+            | Refusal::Invalid { .. } => "spec.domain".into(),
+            Refusal::NetworkNotAllowed { position, .. } => {
+                format!("spec.outbound.networks[{position}]")
+            }
+        }
+    }
+}
+
+impl std::fmt::Display for Refusal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Refusal::NamespaceNotAllowed { namespace } => write!(
+                f,
+                "namespace {namespace} may not declare domains of this RelayCluster; ask who runs the cluster to admit it in access.allowedNamespaces"
+            ),
+            Refusal::OwnershipNotVerified { domain } => write!(
+                f,
+                "the TXT record at {CHALLENGE_LABEL}.{} was not seen; publish the one in status.ownershipRecord",
+                apex(domain)
+            ),
+            Refusal::EveryDomain { namespace } => write!(
+                f,
+                "`*` counts only in the RelayCluster's own namespace, not in {namespace}; name your domains"
+            ),
+            Refusal::DomainConflict { domain, holder } if domain.starts_with("*.") => write!(
+                f,
+                "{domain} is {holder}'s, which declares it or {} and is older; declare single domains below it",
+                apex(domain)
+            ),
+            Refusal::DomainConflict { domain, holder } => write!(
+                f,
+                "{domain} is declared by {holder} already, which is older; a domain has one RelayDomain in a cluster"
+            ),
+            Refusal::NetworkNotAllowed { network, .. } => write!(
+                f,
+                "`{network}` is not inside the RelayCluster's access.networks; add it there, or ask who runs the cluster"
+            ),
+            Refusal::Invalid { text } => f.write_str(text),
+        }
+    }
+}
+
+/// Returns the TXT value at `_postroad-challenge.<domain>` that proves a namespace's ownership. The
+/// same value covers the domain and its wildcard.
+pub fn challenge(cluster_id: &[u8; 16], namespace: &str, domain: &str) -> String {
+    let mut bytes = cluster_id.to_vec();
+    // Neither names nor domains have a NUL.
+    bytes.extend_from_slice(format!("{namespace}\0{}", apex(domain)).as_bytes());
+    let hash = sha256(&bytes);
+    // 128 bits suffice, since guessing the value gains nothing.
+    let hex: String = hash[..16]
+        .iter()
+        .map(|byte| format!("{byte:02x}"))
+        .collect();
+    format!("postroad-challenge={hex}")
+}
+
+/// Returns true if the namespace may declare domains in this cluster.
+pub fn admits(cluster: Cluster<'_>, namespace: &str, labels: &BTreeMap<String, String>) -> bool {
+    let allowed = &cluster.access.allowed_namespaces;
+    namespace == cluster.namespace
+        || match allowed.from {
+            NamespacesFrom::Same => false,
+            NamespacesFrom::All => true,
+            NamespacesFrom::Selector => allowed
+                .selector
+                .as_ref()
+                .is_some_and(|selector| selector.matches(labels)),
+        }
+}
+
+/// Evaluates all domain claims of a cluster and returns the results in input order. The outcome
+/// does not depend on that order.
+pub fn resolve_domain_claims(
+    cluster: Cluster<'_>,
+    claims: &[DomainClaim<'_>],
+) -> Vec<Result<(), Refusal>> {
+    let proof_required = cluster.access.ownership() == DomainOwnership::DNS;
+    let eligible: Vec<Result<String, Refusal>> = claims
+        .iter()
+        .map(|claim| check_eligibility(cluster, claim, proof_required))
+        .collect();
+    let age = |n: usize| (claims[n].created, claims[n].namespace, claims[n].name);
+    let mut holders: HashMap<&str, usize> = HashMap::new();
+    let mut overruled: HashMap<usize, usize> = HashMap::new();
+    // Process wildcards after their parent domains.
+    for wildcards in [false, true] {
+        for (n, domain) in eligible.iter().enumerate() {
+            let Some(domain) = domain.as_deref().ok() else {
+                continue;
+            };
+            if domain.starts_with("*.") != wildcards {
+                continue;
+            }
+            // A wildcard belongs to its parent domain's holder, unless another namespace claimed it
+            // first.
+            let above = holders.get(apex(domain)).copied().filter(|&other| {
+                wildcards && claims[other].namespace != claims[n].namespace && age(other) < age(n)
+            });
+            if let Some(other) = above {
+                overruled.insert(n, other);
+                continue;
+            }
+            let holder = holders.entry(domain).or_insert(n);
+            if age(n) < age(*holder) {
+                *holder = n;
+            }
+        }
+    }
+    let bound: Vec<IpNet> = cluster
+        .access
+        .networks
+        .iter()
+        .filter_map(|text| parse_network(text).ok())
+        .collect();
+    let answer = |(n, domain): (usize, &Result<String, Refusal>)| {
+        let domain = domain.as_ref().map_err(Clone::clone)?;
+        match overruled.get(&n).or_else(|| holders.get(domain.as_str())) {
+            Some(&holder) if holder != n => Err(Refusal::DomainConflict {
+                domain: domain.clone(),
+                holder: format!("{}/{}", claims[holder].namespace, claims[holder].name),
+            }),
+            _ => disallowed_networks(claims[n].spec, &bound)
+                .into_iter()
+                .next()
+                .map_or(Ok(()), Err),
+        }?;
+        // Only an older claim counts here, or any tenant could get this one refused. Delivery nodes
+        // check all.
+        let is_foreign = |declared: &str| {
+            let holder = *holders.get(declared)?;
+            Some(claims[holder].namespace != claims[n].namespace && age(holder) < age(n))
+        };
+        if let Some((field, text)) = foreign_sender(claims[n].spec, is_foreign) {
+            let text = format!("{field}: {text}");
+            return Err(Refusal::Invalid { text });
+        }
+        let holds = |declared: &str| {
+            holders
+                .get(declared)
+                .is_some_and(|&holder| claims[holder].namespace == claims[n].namespace)
+        };
+        return_path::check(claims[n].spec, holds).map_err(|text| Refusal::Invalid {
+            text: format!("{}: {text}", return_path::FIELD),
+        })
+    };
+    eligible.iter().enumerate().map(answer).collect()
+}
+
+/// Returns the field and error for a smart host whose `sender` is in another tenant's domain.
+/// `is_foreign` tells whether a declared domain is another tenant's, or returns `None` if it is
+/// undeclared.
+pub(crate) fn foreign_sender(
+    spec: &RelayDomainSpec,
+    is_foreign: impl Fn(&str) -> Option<bool>,
+) -> Option<(String, String)> {
+    let mut hosts = spec.outbound.as_ref()?.smart_hosts.iter().enumerate();
+    hosts.find_map(|(n, host)| {
+        let sender = parse_address(host.sender.as_deref()?).ok()?;
+        let domain = Mailbox::parse(&sender, true).ok()?.destination();
+        let nearest = owning_declarations(domain.as_str()).find_map(|one| is_foreign(&one));
+        nearest?.then(|| {
+            let text =
+                format!("{sender} is in a domain of another namespace; use an address of your own");
+            (format!("spec.outbound.smartHosts[{n}].sender"), text)
+        })
+    })
+}
+
+/// Returns the claim's domain if the claim is eligible to compete for it.
+fn check_eligibility(
+    cluster: Cluster<'_>,
+    claim: &DomainClaim<'_>,
+    proof_required: bool,
+) -> Result<String, Refusal> {
+    if !admits(cluster, claim.namespace, claim.labels) {
+        let namespace = claim.namespace.into();
+        return Err(Refusal::NamespaceNotAllowed { namespace });
+    }
+    let domain = parse_declared(&claim.spec.domain).map_err(|text| Refusal::Invalid { text })?;
+    let every = domain == EVERY_DOMAIN;
+    if every && claim.namespace != cluster.namespace {
+        let namespace = claim.namespace.into();
+        return Err(Refusal::EveryDomain { namespace });
+    }
+    // `*` has no owner, and only the cluster's administrator can declare it.
+    match proof_required && !claim.proven && !every {
+        true => Err(Refusal::OwnershipNotVerified { domain }),
+        false => Ok(domain),
+    }
+}
+
+/// Returns a rejection for each network outside `bound`. Invalid networks are reported during
+/// compilation.
+pub(crate) fn disallowed_networks(spec: &RelayDomainSpec, bound: &[IpNet]) -> Vec<Refusal> {
+    let networks = spec.outbound.iter().flat_map(|outbound| &outbound.networks);
+    let out = |text: &str| {
+        parse_network(text).is_ok_and(|network| !bound.iter().any(|outer| outer.contains(&network)))
+    };
+    networks
+        .enumerate()
+        .filter(|(_, text)| out(text))
+        .map(|(position, text)| Refusal::NetworkNotAllowed {
+            network: text.clone(),
+            position,
+        })
+        .collect()
+}

@@ -1,0 +1,270 @@
+//! Delivery pacing: mailbox provider limits, tenant shares and reply rules.
+//! \n`pacing/providers.yaml` has the built-in providers and rules. A RelayCluster's document holds
+//! only overrides, which each node applies to its own built-in data.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
+
+use message::EnhancedCode;
+
+use crate::document::{PacingBody, ProviderBody};
+use crate::encode::Validator;
+use crate::kind::PacingSpec;
+pub use crate::kind::ReplyAction;
+use crate::kind::relay_cluster::pacing::default_weight;
+use crate::kind::relay_cluster::pacing::encode::pacing_body;
+use crate::lenient;
+use crate::node::Node;
+pub use crate::reply_rule::ReplyRule;
+use crate::reply_text::{ReplyText, forms_of};
+pub use crate::shared_limits::SharedLimits;
+
+static BUILT_IN: LazyLock<Pacing> = LazyLock::new(|| {
+    read_built_in(include_str!("pacing/providers.yaml"))
+        .unwrap_or_else(|fault| panic!("the built-in providers.yaml is not valid: {fault}"))
+});
+
+/// A receiver that hosts the mail of many domains.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MailboxProvider {
+    /// The provider's name, like `gmail`.
+    pub name: Arc<str>,
+    /// Suffixes of its MX hosts, lower-case A-labels.
+    pub mx: Vec<Arc<str>>,
+    /// Limits for the provider across all delivery nodes.
+    pub limits: SharedLimits,
+    /// Messages before a connection is closed; `None`: as the pool says.
+    pub messages_per_connection: Option<u32>,
+    /// The RelayCluster sets at least one of `limits`, even if to 0.
+    pub limits_declared: bool,
+}
+
+impl MailboxProvider {
+    /// Returns true if `host` (lowercase, no trailing dot) ends in one of the provider's suffixes.
+    /// Another provider may have a longer match: see [`Pacing::provider_of`].
+    pub fn has_host(&self, host: &str) -> bool {
+        suffixes_of(host).any(|suffix| self.mx.iter().any(|own| **own == *suffix))
+    }
+}
+
+/// A tenant's share of delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TenantPacing {
+    /// The tenant's weight when several tenants are waiting. At least 1.
+    pub weight: u32,
+    /// Limits on the tenant's mail across all next hops.
+    pub limits: SharedLimits,
+}
+
+impl Default for TenantPacing {
+    fn default() -> TenantPacing {
+        TenantPacing {
+            weight: default_weight(),
+            limits: SharedLimits::default(),
+        }
+    }
+}
+
+/// Names of one transaction that would match a rule if a reply repeated them. Usually none.
+#[derive(Clone, Debug, Default)]
+pub struct EchoedNames(Vec<String>);
+
+/// The providers, tenants and reply rules in force. The default has the built-in ones. It is cheap
+/// to clone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pacing {
+    providers: Arc<BTreeMap<Arc<str>, Arc<MailboxProvider>>>,
+    by_suffix: Arc<BTreeMap<Arc<str>, Arc<MailboxProvider>>>,
+    tenants: Arc<BTreeMap<Arc<str>, TenantPacing>>,
+    rules: Arc<[ReplyRule]>,
+}
+
+impl Default for Pacing {
+    fn default() -> Pacing {
+        Pacing::clone(&BUILT_IN)
+    }
+}
+
+impl Pacing {
+    /// The provider of an MX host (lower case, no final dot): the one with the longest suffix that
+    /// matches.
+    pub fn provider_of(&self, host: &str) -> Option<&Arc<MailboxProvider>> {
+        suffixes_of(host).find_map(|suffix| self.by_suffix.get(suffix))
+    }
+
+    /// The provider of this name.
+    pub fn provider(&self, name: &str) -> Option<&Arc<MailboxProvider>> {
+        self.providers.get(name)
+    }
+
+    /// All providers, by name.
+    pub fn providers(&self) -> impl Iterator<Item = &Arc<MailboxProvider>> {
+        self.providers.values()
+    }
+
+    /// A tenant's weight and limits: as declared, else the defaults.
+    pub fn tenant(&self, name: &str) -> TenantPacing {
+        self.tenants.get(name).copied().unwrap_or_default()
+    }
+
+    /// The tenants that are declared, by name.
+    pub fn tenants(&self) -> impl Iterator<Item = (&str, TenantPacing)> {
+        self.tenants.iter().map(|(name, one)| (&**name, *one))
+    }
+
+    /// Returns the first rule that matches a 4xx or 5xx reply. `provider` is the next hop's
+    /// provider, if known. Searches the first 4 KiB of `text`, excluding addresses, host names and
+    /// URLs.
+    pub fn rule(
+        &self,
+        provider: Option<&str>,
+        code: u16,
+        enhanced: Option<EnhancedCode>,
+        text: &str,
+    ) -> Option<&ReplyRule> {
+        self.rule_ignoring(&EchoedNames::default(), provider, code, enhanced, text)
+    }
+
+    /// Prepares a transaction's addresses and host names for [`Pacing::rule_ignoring`].
+    pub fn echoed_names<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> EchoedNames {
+        let mut forms: Vec<String> = names.into_iter().flat_map(forms_of).collect();
+        // Longest first, so that a short name cannot break up one that contains it.
+        forms.sort_unstable_by(|a, b| (b.len(), a).cmp(&(a.len(), b)));
+        forms.dedup();
+        forms.retain(|form| self.rules.iter().any(|rule| rule.has_phrase_in(form)));
+        EchoedNames(forms)
+    }
+
+    /// Like [`Pacing::rule`], but also ignores `names` where nothing marks them as names, as in
+    /// `450 mailbox throttle is locked`.
+    pub fn rule_ignoring(
+        &self,
+        names: &EchoedNames,
+        provider: Option<&str>,
+        code: u16,
+        enhanced: Option<EnhancedCode>,
+        text: &str,
+    ) -> Option<&ReplyRule> {
+        if !(400..600).contains(&code) {
+            return None;
+        }
+        let find = |names: &[String]| {
+            let text = ReplyText::new(text, names);
+            let mut rules = self.rules.iter();
+            rules.find(|one| one.matches_codes(provider, code, enhanced) && one.matches_text(&text))
+        };
+        let found = find(&[])?;
+        if names.0.is_empty() {
+            return Some(found);
+        }
+        // A rule about one message or sender shields the provider from broader rules after it. A
+        // sender named `spf` must not lift that by having the word removed from a real reply.
+        let is_shield = !matches!(
+            found.action,
+            ReplyAction::SlowDown | ReplyAction::FewerConnections | ReplyAction::PauseProvider
+        );
+        find(&names.0).filter(|rule| !is_shield || rule.name == found.name)
+    }
+
+    /// All rules, in the order in which they are tried.
+    pub fn rules(&self) -> &[ReplyRule] {
+        &self.rules
+    }
+
+    /// Applies a RelayCluster's overrides to the built-in providers and rules.
+    ///
+    /// # Errors
+    /// Fails if a rule is invalid.
+    pub(crate) fn from_body(body: &PacingBody) -> Result<Pacing, String> {
+        BUILT_IN.with_overrides(body, false)
+    }
+
+    /// Applies the overrides in `body`. Its writer may have different built-in providers, so an
+    /// unknown provider just matches no host, and a suffix that is already taken changes owner.
+    fn with_overrides(&self, body: &PacingBody, built_in: bool) -> Result<Pacing, String> {
+        let mut providers = BTreeMap::clone(&self.providers);
+        for one in &body.providers {
+            let provider = merge_provider(self.provider(&one.name), one, built_in);
+            providers.insert(provider.name.clone(), Arc::new(provider));
+        }
+        let with_own_mx = body.providers.iter().filter(|one| !one.mx.is_empty());
+        let with_own_mx = with_own_mx.filter_map(|one| providers.get(one.name.as_str()));
+        let mut by_suffix = BTreeMap::new();
+        for provider in providers.values().chain(with_own_mx) {
+            for suffix in &provider.mx {
+                by_suffix.insert(suffix.clone(), provider.clone());
+            }
+        }
+        let mut tenants: BTreeMap<Arc<str>, TenantPacing> = BTreeMap::new();
+        for one in &body.tenants {
+            let tenant = TenantPacing {
+                weight: one.weight.max(1),
+                limits: SharedLimits::default().with_overrides(one.limits),
+            };
+            tenants.insert(one.name.as_str().into(), tenant);
+        }
+        let mut rules = Vec::new();
+        for one in &body.replies {
+            let rule = ReplyRule::from_body(one, built_in);
+            rules.push(rule.map_err(|fault| format!("reply rule {}: {fault}", one.name))?);
+        }
+        if !body.without_built_in_replies {
+            let stays = |rule: &&ReplyRule| body.replies.iter().all(|one| *one.name != *rule.name);
+            rules.extend(self.rules.iter().filter(stays).cloned());
+        }
+        Ok(Pacing {
+            providers: Arc::new(providers),
+            by_suffix: Arc::new(by_suffix),
+            tenants: Arc::new(tenants),
+            rules: rules.into(),
+        })
+    }
+}
+
+/// Returns `known` with the fields set in `body` overridden.
+fn merge_provider(
+    known: Option<&Arc<MailboxProvider>>,
+    body: &ProviderBody,
+    built_in: bool,
+) -> MailboxProvider {
+    let limits = known.map(|known| known.limits).unwrap_or_default();
+    MailboxProvider {
+        name: body.name.as_str().into(),
+        mx: match known {
+            Some(known) if body.mx.is_empty() => known.mx.clone(),
+            _ => body.mx.iter().map(|one| one.as_str().into()).collect(),
+        },
+        limits: limits.with_overrides(body.limits),
+        messages_per_connection: match body.messages_per_connection {
+            0 => known.and_then(|known| known.messages_per_connection),
+            messages => Some(messages),
+        },
+        limits_declared: !built_in && body.limits.is_some(),
+    }
+}
+
+/// Returns a host name followed by each of its parent domains.
+fn suffixes_of(host: &str) -> impl Iterator<Item = &str> {
+    let above = host.match_indices('.').map(move |(at, _)| &host[at + 1..]);
+    std::iter::once(host).chain(above)
+}
+
+/// The built-in data is read and checked like a RelayCluster's `spec.pacing`.
+fn read_built_in(text: &str) -> Result<Pacing, String> {
+    let node = Node::parse(text, 0).map_err(|(line, error)| format!("line {line}: {error}"))?;
+    let spec: PacingSpec =
+        lenient::read(&node).map_err(|wrong| format!("{}: {}", wrong.field, wrong.text))?;
+    let empty = Pacing {
+        providers: Arc::default(),
+        by_suffix: Arc::default(),
+        tenants: Arc::default(),
+        rules: Vec::new().into(),
+    };
+    let mut check = Validator::default();
+    let body = pacing_body(&mut check, &spec, &empty);
+    let faults: Vec<String> = check.faults.iter().map(ToString::to_string).collect();
+    match faults.is_empty() {
+        true => empty.with_overrides(&body, true),
+        false => Err(faults.join("; ")),
+    }
+}

@@ -1,0 +1,61 @@
+//! Recipient restrictions that keep a test relay's mail from reaching real customers.
+
+use std::sync::Arc;
+
+use message::Mailbox;
+
+use crate::addresses::AddressPattern;
+use crate::catalog::Catalog;
+use crate::target::Target;
+
+/// Starts the first line of a caught message, which tells the inbox server its tenant.
+pub const CAUGHT_TENANT_PREFIX: &str = "X-Postroad-Inbox: ";
+
+/// How mail to an address is handled under the recipient restrictions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RecipientDisposition {
+    /// The mail is delivered normally.
+    Open,
+    /// The mail is redirected to this address.
+    Redirected(Arc<str>),
+    /// The mail goes to [`Catalog::inbox`].
+    Caught,
+    /// The mail is bounced.
+    Bounce,
+}
+
+/// A RelayCluster's recipient restrictions.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct RecipientRestrictions {
+    /// Allowed recipients. Empty allows all.
+    pub only_to: Vec<AddressPattern>,
+    /// The address that receives all other mail.
+    pub redirect_to: Option<Mailbox>,
+    /// The inbox server that gets all other mail.
+    pub catch: Option<Target>,
+}
+
+impl Catalog {
+    /// The server that `delivery.catch` names.
+    pub fn inbox(&self) -> Option<&Target> {
+        self.reachable.catch.as_ref()
+    }
+
+    /// Returns how mail to `recipient` is handled under the RelayCluster's `spec.delivery`.
+    pub fn recipient_disposition(&self, recipient: &Mailbox) -> RecipientDisposition {
+        let RecipientRestrictions {
+            only_to,
+            redirect_to,
+            catch,
+        } = &self.reachable;
+        let is_named = only_to.iter().any(|one| one.covers(recipient));
+        match redirect_to {
+            _ if is_named => RecipientDisposition::Open,
+            _ if catch.is_some() => RecipientDisposition::Caught,
+            Some(to) if to == recipient => RecipientDisposition::Open,
+            Some(to) => RecipientDisposition::Redirected(to.to_string().into()),
+            None if only_to.is_empty() => RecipientDisposition::Open,
+            None => RecipientDisposition::Bounce,
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Which addresses of a domain exist, as far as that is declared.
+
+use std::sync::Arc;
+
+use message::Mailbox;
+
+use crate::document::{RecipientsBody, sha256};
+use crate::wildcard::wildcards_of;
+
+/// Which addresses of a domain exist.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Recipients {
+    /// Every address is accepted.
+    #[default]
+    Any,
+    /// Addresses whose hash is in this sorted list. Hashes have four bytes, so a full list accepts
+    /// about one in a million nonexistent addresses, which the target then rejects.
+    List(Arc<[u32]>),
+    /// Addresses that the domain's targets accept.
+    CallForward,
+}
+
+impl Recipients {
+    /// Decodes the settings. Unknown modes from newer versions accept every address.
+    pub(crate) fn from_body(body: Option<RecipientsBody>) -> Recipients {
+        match body {
+            Some(RecipientsBody { mode: 1, mut list }) => {
+                list.sort_unstable();
+                Recipients::List(list.into())
+            }
+            Some(RecipientsBody { mode: 2, .. }) => Recipients::CallForward,
+            _ => Recipients::Any,
+        }
+    }
+
+    /// Returns true unless the recipient list excludes `mailbox`. Postmaster is always accepted
+    /// (RFC 5321 section 4.5.1).
+    pub fn accepts(&self, mailbox: &Mailbox) -> bool {
+        let Recipients::List(list) = self else {
+            return true;
+        };
+        let local = mailbox.local().to_lowercase();
+        let domain = mailbox.destination();
+        let is_listed = |local: &str| {
+            let address = format!("{local}@{}", domain.as_str());
+            [local, &address]
+                .iter()
+                .any(|entry| list.binary_search(&hash(entry)).is_ok())
+        };
+        // Servers deliver `ann+shop` to `ann`.
+        let base = local.split_once('+').map(|(base, _)| base);
+        local == "postmaster" || is_listed(&local) || base.is_some_and(is_listed)
+    }
+}
+
+/// Validates and hashes a list entry: a local part, or an address in the declared domain.
+pub(crate) fn hash_list_entry(entry: &str, declared: &str) -> Result<u32, String> {
+    let wrong = || format!("`{entry}` is no address; write one like ann@shop.example, or ann");
+    if let Ok(mailbox) = Mailbox::parse(entry, true) {
+        let domain = mailbox.destination();
+        let domain = domain.as_str();
+        if domain != declared && !wildcards_of(domain).any(|wildcard| wildcard == declared) {
+            return Err(format!(
+                "`{entry}` is no address of {declared}; list it in the RelayDomain of {domain}"
+            ));
+        }
+        return Ok(hash(&format!(
+            "{}@{domain}",
+            mailbox.local().to_lowercase()
+        )));
+    }
+    let mailbox = Mailbox::parse(&format!("{entry}@local.invalid"), true).map_err(|_| wrong())?;
+    Ok(hash(&mailbox.local().to_lowercase()))
+}
+
+fn hash(entry: &str) -> u32 {
+    let [a, b, c, d, ..] = sha256(entry.as_bytes());
+    u32::from_be_bytes([a, b, c, d])
+}

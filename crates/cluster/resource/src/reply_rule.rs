@@ -1,0 +1,233 @@
+//! Reply rules, which match a next hop's replies and choose an action.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use message::EnhancedCode;
+
+use crate::document::ReplyRuleBody;
+use crate::kind::ReplyAction;
+use crate::reply_text::{ReplyText, contains_name, normalize_text};
+
+/// Maximum characters in a rule's phrase: a long sentence.
+const PHRASE_CHARACTERS_MAX: usize = 200;
+/// Default pause of a provider or a sender: as long as the default wait after a first deferral.
+const PAUSE: Duration = Duration::from_secs(300);
+/// Default pause before slowing down, so that in-flight transactions can finish.
+const SLOW_DOWN_PAUSE: Duration = Duration::from_secs(2);
+
+/// A rule that maps matching SMTP replies to an action.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplyRule {
+    /// The rule's name.
+    pub name: Arc<str>,
+    /// What happens when a reply matches.
+    pub action: ReplyAction,
+    /// Length of the pause; zero for an action that has none.
+    pub pause: Duration,
+    /// The rule is built in rather than declared by the RelayCluster.
+    pub built_in: bool,
+    provider: Option<Arc<str>>,
+    codes: Arc<[CodePattern]>,
+    enhanced: Arc<[CodePattern]>,
+    phrases: Arc<[Phrase]>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Phrase {
+    text: String,
+    /// The phrase contains a host name or URL, like `spamhaus.org`, so names in the reply are
+    /// searched too.
+    has_name: bool,
+}
+
+impl ReplyRule {
+    /// Decodes a rule.
+    ///
+    /// # Errors
+    /// Fails if a code pattern is invalid.
+    pub(crate) fn from_body(body: &ReplyRuleBody, built_in: bool) -> Result<ReplyRule, String> {
+        let action = ReplyAction::from_number(body.action);
+        let codes = body.codes.iter().map(String::as_str);
+        let codes = codes.map(CodePattern::parse_reply_code);
+        let enhanced = body.enhanced.iter().map(String::as_str);
+        let enhanced = enhanced.map(CodePattern::parse_enhanced_code);
+        let phrases = body.text.iter().map(|text| Phrase {
+            text: text.clone(),
+            has_name: contains_name(text),
+        });
+        Ok(ReplyRule {
+            name: body.name.as_str().into(),
+            action,
+            pause: match (action.default_pause(), body.pause_seconds) {
+                (None, _) => Duration::ZERO,
+                (Some(default), 0) => default,
+                (Some(_), seconds) => Duration::from_secs(seconds.into()),
+            },
+            built_in,
+            provider: (!body.provider.is_empty()).then(|| body.provider.as_str().into()),
+            codes: codes.collect::<Result<_, String>>()?,
+            enhanced: enhanced.collect::<Result<_, String>>()?,
+            phrases: phrases.collect(),
+        })
+    }
+
+    /// Returns true if the provider and codes match. The text is not checked.
+    pub(crate) fn matches_codes(
+        &self,
+        provider: Option<&str>,
+        code: u16,
+        enhanced: Option<EnhancedCode>,
+    ) -> bool {
+        let is_in = |patterns: &[CodePattern], parts: Option<[u16; 3]>| {
+            patterns.is_empty()
+                || parts.is_some_and(|parts| patterns.iter().any(|one| one.matches(parts)))
+        };
+        let enhanced = enhanced.map(|one| [u16::from(one.class), one.subject, one.detail]);
+        (self.provider.is_none() || self.provider.as_deref() == provider)
+            && is_in(&self.codes, Some([code / 100, code / 10 % 10, code % 10]))
+            && is_in(&self.enhanced, enhanced)
+    }
+
+    /// Returns true if the text contains one of the rule's phrases, or the rule has none.
+    pub(crate) fn matches_text(&self, text: &ReplyText) -> bool {
+        let is_found = |one: &Phrase| text.searchable(one.has_name).contains(&one.text);
+        self.phrases.is_empty() || self.phrases.iter().any(is_found)
+    }
+
+    /// Returns true if every reply that matches `other` also matches this rule.
+    pub(crate) fn covers(&self, other: &ReplyRule) -> bool {
+        fn covers<T>(wide: &[T], narrow: &[T], includes: impl Fn(&T, &T) -> bool) -> bool {
+            let is_included = |one| wide.iter().any(|wide| includes(wide, one));
+            wide.is_empty() || !narrow.is_empty() && narrow.iter().all(is_included)
+        }
+        let finds = |short: &Phrase, long: &Phrase| {
+            short.has_name == long.has_name && long.text.contains(&short.text)
+        };
+        (self.provider.is_none() || self.provider == other.provider)
+            && covers(&self.codes, &other.codes, CodePattern::includes)
+            && covers(&self.enhanced, &other.enhanced, CodePattern::includes)
+            && covers(&self.phrases, &other.phrases, finds)
+    }
+
+    /// Returns true if the lowercase `name` contains one of the rule's phrases.
+    pub(crate) fn has_phrase_in(&self, name: &str) -> bool {
+        self.phrases.iter().any(|one| name.contains(&one.text))
+    }
+}
+
+impl ReplyAction {
+    /// Returns the action's default pause, or `None` if it does not pause.
+    pub(crate) fn default_pause(self) -> Option<Duration> {
+        match self {
+            ReplyAction::SlowDown => Some(SLOW_DOWN_PAUSE),
+            ReplyAction::PauseProvider | ReplyAction::PauseSender => Some(PAUSE),
+            ReplyAction::FewerConnections
+            | ReplyAction::RetryLater
+            | ReplyAction::Return
+            | ReplyAction::Suppress => None,
+        }
+    }
+
+    /// Returns the action's number in documents.
+    pub(crate) fn number(self) -> u32 {
+        match self {
+            ReplyAction::SlowDown => 1,
+            ReplyAction::FewerConnections => 2,
+            ReplyAction::PauseProvider => 3,
+            ReplyAction::PauseSender => 4,
+            ReplyAction::RetryLater => 5,
+            ReplyAction::Return => 6,
+            ReplyAction::Suppress => 7,
+        }
+    }
+
+    /// Decodes an action from its number. Unknown actions from newer versions defer the message,
+    /// which loses nothing.
+    pub fn from_number(number: u32) -> ReplyAction {
+        match number {
+            1 => ReplyAction::SlowDown,
+            2 => ReplyAction::FewerConnections,
+            3 => ReplyAction::PauseProvider,
+            4 => ReplyAction::PauseSender,
+            6 => ReplyAction::Return,
+            7 => ReplyAction::Suppress,
+            _ => ReplyAction::RetryLater,
+        }
+    }
+}
+
+/// The three digits of a reply code, or the three numbers of an enhanced status code. `None`
+/// matches any.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct CodePattern([Option<u16>; 3]);
+
+impl CodePattern {
+    /// Parses a pattern such as `421`, `45x` or `4xx`.
+    pub(crate) fn parse_reply_code(text: &str) -> Result<CodePattern, String> {
+        let digits = text.split_inclusive(|_: char| true);
+        let pattern = CodePattern::from_parts(digits).filter(|pattern| pattern.0[0].is_some());
+        pattern.ok_or_else(|| {
+            format!(
+                "`{text}` is no reply code of a failure; write three digits that begin with 4 or 5, with x for any digit, like 421 or 4xx"
+            )
+        })
+    }
+
+    /// Parses a pattern such as `4.7.28`, `4.7.*` or `*.7.1`.
+    pub(crate) fn parse_enhanced_code(text: &str) -> Result<CodePattern, String> {
+        CodePattern::from_parts(text.split('.')).ok_or_else(|| {
+            format!(
+                "`{text}` is no enhanced status code of a failure; write three numbers that begin with 4 or 5, with * for any number, \
+                 like 4.7.28 or 4.7.*"
+            )
+        })
+    }
+
+    fn from_parts<'a>(mut parts: impl Iterator<Item = &'a str>) -> Option<CodePattern> {
+        let mut numbers: [Option<u16>; 3] = [None; 3];
+        for number in &mut numbers {
+            *number = match parts.next()? {
+                "*" | "x" | "X" => None,
+                // RFC 3463 section 2: one to three digits.
+                part if part.len() <= 3 && part.bytes().all(|b| b.is_ascii_digit()) => {
+                    Some(part.parse::<u16>().ok()?)
+                }
+                _ => return None,
+            };
+        }
+        let is_failure = matches!(numbers[0], None | Some(4 | 5));
+        (is_failure && parts.next().is_none()).then_some(CodePattern(numbers))
+    }
+
+    /// Returns true if both patterns can match the same status class.
+    pub(crate) fn shares_class_with(&self, other: &CodePattern) -> bool {
+        self.0[0].zip(other.0[0]).is_none_or(|(a, b)| a == b)
+    }
+
+    fn includes(&self, other: &CodePattern) -> bool {
+        let mut pairs = self.0.into_iter().zip(other.0);
+        pairs.all(|(wide, narrow)| wide.is_none() || wide == narrow)
+    }
+
+    fn matches(&self, parts: [u16; 3]) -> bool {
+        let mut pairs = self.0.into_iter().zip(parts);
+        pairs.all(|(wanted, part)| wanted.is_none_or(|wanted| wanted == part))
+    }
+}
+
+/// Validates a rule's phrase and normalizes it for searching.
+pub(crate) fn parse_phrase(text: &str) -> Result<String, String> {
+    let phrase = normalize_text(text);
+    if phrase.is_empty() || text.chars().count() > PHRASE_CHARACTERS_MAX {
+        return Err(format!(
+            "write a phrase of 1 to {PHRASE_CHARACTERS_MAX} characters"
+        ));
+    }
+    match phrase.contains('@') {
+        true => Err(format!(
+            "`{text}` can never match, because mail addresses in a reply are not searched; write words without @"
+        )),
+        false => Ok(phrase),
+    }
+}

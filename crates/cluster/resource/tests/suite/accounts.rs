@@ -1,0 +1,458 @@
+//! Tests for account logins, sender permissions and validation errors.
+
+use std::sync::Arc;
+
+use message::Mailbox;
+use resource::encode::{
+    AccountSecret, ResourceId, account_username, submission_account, token_issuer,
+};
+use resource::{
+    Account, AccountClaim, Catalog, Compiled, DocumentKind, Documents, SenderDomains,
+    SubmissionAccountSpec, compile_dir, validate_accounts,
+};
+use sasl::Verifier;
+
+fn verifier(password: &str) -> String {
+    Verifier::from_password(password, [7; 16]).to_string()
+}
+
+fn account(namespace: &str, name: &str, spec: &str) -> String {
+    format!(
+        "---\napiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {spec}\n"
+    )
+}
+
+fn domain(namespace: &str, name: &str, spec: &str) -> String {
+    account(namespace, name, spec).replace("SubmissionAccount", "RelayDomain")
+}
+
+/// Domains of two tenants, one inside a wildcard of the other.
+fn domains() -> String {
+    [
+        domain(
+            "shop",
+            "shop",
+            "{domain: shop.example, outbound: {class: bulk}}",
+        ),
+        domain("shop", "below", "{domain: '*.shop.example', outbound: {}}"),
+        domain(
+            "bank",
+            "pay",
+            "{domain: pay.shop.example, inbound: {}, outbound: {}}",
+        ),
+        domain("shop", "in", "{domain: in.example, inbound: {}}"),
+    ]
+    .concat()
+}
+
+fn compile(text: &str) -> Result<Compiled, String> {
+    let compiled = compile_dir(vec![("a.yaml".into(), text.into())]);
+    compiled.map_err(|error| error.to_string())
+}
+
+fn with(spec: &str) -> Result<Catalog, String> {
+    let verifiers = format!("{{verifiers: ['{}'], ", verifier("pencil"));
+    let spec = spec.replacen('{', &verifiers, 1);
+    compile(&(domains() + &account("shop", "ann", &spec))).map(|compiled| compiled.catalog())
+}
+
+fn may_send_as(account: &Account, address: &str) -> bool {
+    account.may_send_as(&Mailbox::parse(address, true).expect("an address"))
+}
+
+#[test]
+fn an_account_logs_in_by_its_name_in_any_letter_case() {
+    let catalog = with("{senders: [shop.example]}").unwrap();
+    let found = catalog.account("Ann@Shop").expect("it is there");
+    assert!(found.verifiers[0].verifies("pencil"));
+    assert_eq!(
+        (&*found.name, &*found.tenant, &*found.class),
+        ("account ann@shop of shop", "shop", "bulk")
+    );
+    assert!(catalog.has_accounts() && !catalog.relays_nothing());
+    assert!(catalog.account("ann").is_none());
+    let named = with(
+        "{username: Printer-7, class: slow, state: suspended, senders: [shop.example], limits: {messagesPerHour: 9}}",
+    );
+    let named = named.unwrap();
+    let found = named.account("printer-7").expect("it is there");
+    assert_eq!((&*found.username, &*found.class), ("Printer-7", "slow"));
+    assert!(found.suspended);
+    assert_eq!(
+        (found.messages_per_hour, found.recipients_per_hour),
+        (Some(9), None)
+    );
+}
+
+#[test]
+fn account_sends_only_from_its_senders_and_tenant_domains() {
+    for (senders, address, may) in [
+        ("[shop.example]", "ann@shop.example", true),
+        ("[shop.example]", "Ann@SHOP.example", true),
+        ("['@shop.example']", "ann@shop.example", true),
+        ("['*@shop.example']", "ann@shop.example", true),
+        ("['*@shop.example']", "ann@a.shop.example", false),
+        ("['*@*.shop.example']", "ann@a.shop.example", true),
+        ("[shop.example]", "ann@a.shop.example", false),
+        ("['*.shop.example']", "ann@a.shop.example", true),
+        ("['*.shop.example']", "ann@shop.example", false),
+        // Another tenant's, inside the wildcard.
+        ("['*.shop.example']", "ann@pay.shop.example", false),
+        ("['*.shop.example']", "ann@x.pay.shop.example", false),
+        ("[Ann@shop.example]", "ann@shop.example", true),
+        ("[ann@shop.example]", "ann+orders@shop.example", true),
+        ("[ann@shop.example]", "annabel@shop.example", false),
+        ("[ann@shop.example]", "ann@a.shop.example", false),
+        ("[ann+orders@shop.example]", "ann@shop.example", false),
+        ("[shop.example]", "ann@[192.0.2.1]", false),
+    ] {
+        let catalog = with(&format!("{{senders: {senders}}}")).unwrap();
+        let account = catalog.account("ann@shop").expect("it is there");
+        assert_eq!(may_send_as(account, address), may, "{senders} {address}");
+    }
+}
+
+#[test]
+fn an_account_may_be_bound_to_networks() {
+    let from = |spec: &str, client: Option<&str>| {
+        let catalog = with(spec).unwrap();
+        let account: &Arc<Account> = catalog.account("ann@shop").expect("it is there");
+        account.may_log_in_from(client.map(|client| client.parse().expect("an address")))
+    };
+    let bound = "{senders: [shop.example], networks: [10.0.0.0/8]}";
+    assert!(from(bound, Some("::ffff:10.1.2.3")));
+    assert!(!from(bound, Some("192.0.2.1")) && !from(bound, None));
+    assert!(from("{senders: [shop.example]}", None));
+}
+
+#[test]
+fn account_errors_suggest_a_fix() {
+    for (spec, text) in [
+        ("{}", "spec.senders: missing; name the domains or addresses"),
+        (
+            "{senders: [else.example]}",
+            "spec.senders[0]: namespace shop does not send from else.example: write a RelayDomain there with `domain: else.example` and \
+             `outbound: {}`",
+        ),
+        (
+            "{senders: [a@pay.shop.example]}",
+            "does not send from pay.shop.example",
+        ),
+        ("{senders: [in.example]}", "does not send from in.example"),
+        ("{senders: ['*']}", "does not send from *"),
+        (
+            "{senders: ['a b@shop.example']}",
+            "is neither an address nor a domain",
+        ),
+        (
+            "{senders: [shop.example], networks: [0.0.0.0/0]}",
+            "is everybody",
+        ),
+        (
+            "{senders: [shop.example], secretName: ann}",
+            "both secretName and verifiers",
+        ),
+        (
+            "{senders: [shop.example], username: 'a b'}",
+            "is no name to log in with",
+        ),
+        (
+            "{senders: [shop.example], state: Off}",
+            "write Active or Suspended",
+        ),
+    ] {
+        let output = with(spec).unwrap_err();
+        assert!(output.contains(text), "{spec}: {output}");
+    }
+    let output = compile(&account("shop", "ann", "{senders: [shop.example]}")).unwrap_err();
+    assert!(output.contains("spec.verifiers: missing"), "{output}");
+}
+
+/// Each case is a plausible place for a user to put a password by mistake.
+#[test]
+fn misplaced_password_is_not_echoed() {
+    for spec in [
+        "{verifiers: hunter2}",
+        "{verifiers: [hunter2]}",
+        "{verifiers: {hunter2: hunter2}}",
+        "{verifiers: [[hunter2]]}",
+        "{password: hunter2}",
+        "{Pass_Word: hunter2}",
+        "{secretName: 'hunter2!'}",
+        "{password: '@hunter2', }}",
+        "\n  password: @hunter2",
+        "\n  password: %hunter2",
+        "\n  password: *hunter2",
+        "\n  verifiers:\n  - `hunter2",
+    ] {
+        let output = compile(&account("shop", "ann", spec)).unwrap_err();
+        assert!(!output.contains("hunter2"), "{spec}: {output}");
+    }
+    let output = compile(&account("shop", "ann", "{password: hunter2}")).unwrap_err();
+    assert!(output.contains("write secretName: NAME"), "{output}");
+}
+
+#[test]
+fn two_accounts_of_one_name_are_an_error_that_names_both() {
+    let spec = format!(
+        "{{verifiers: ['{}'], senders: [shop.example], username: NAME}}",
+        verifier("a")
+    );
+    let first = account("shop", "one", &spec);
+    let second = account("shop", "two", &spec.replace("NAME", "name"));
+    let output = compile(&(domains() + &first + &second)).unwrap_err();
+    assert!(
+        output.contains("(SubmissionAccount shop/two): spec.username: `name` is the name of SubmissionAccount shop/one in a.yaml, line "),
+        "{output}"
+    );
+}
+
+#[test]
+fn account_has_no_verifiers_until_password_file_is_read() {
+    let ann = account("shop", "ann", "{secretName: ann, senders: [shop.example]}");
+    let mut compiled = compile(&(domains() + &ann)).unwrap();
+    let before = compiled.catalog();
+    assert!(
+        before
+            .account("ann@shop")
+            .expect("it is there")
+            .verifiers
+            .is_empty()
+    );
+    let file = compiled.accounts[0].clone();
+    assert_eq!(
+        (file.name.as_str(), file.secret_name.as_str()),
+        ("ann", "ann")
+    );
+    let secret = AccountSecret {
+        username: Some("shop-mailer".into()),
+        verifiers: vec![Verifier::from_password("pencil", [7; 16])],
+    };
+    let named = ResourceId {
+        namespace: &file.namespace,
+        name: &file.name,
+        generation: 0,
+    };
+    let document = submission_account(named, &file.spec, &secret).unwrap();
+    compiled.documents.retain(|one| one.key != document.key);
+    compiled.documents.push(document);
+    let catalog = compiled.catalog();
+    let found = catalog.account("shop-mailer").expect("it is there");
+    assert!(found.verifiers[0].verifies("pencil"));
+}
+
+#[test]
+fn a_domain_from_which_an_account_sends_needs_no_networks() {
+    let spec = format!(
+        "{{verifiers: ['{}'], senders: [ann@shop.example]}}",
+        verifier("a")
+    );
+    let unsigned = domain(
+        "shop",
+        "shop",
+        "{domain: shop.example, outbound: {dkim: {mode: Off}}}",
+    );
+    let warnings = |text: &str| compile(text).unwrap().warnings;
+    assert_eq!(warnings(&unsigned).len(), 1);
+    assert_eq!(warnings(&(unsigned + &account("shop", "ann", &spec))), []);
+}
+
+#[test]
+fn two_passwords_that_scram_cannot_tell_apart_are_warned_of() {
+    let warnings = |second: Verifier| {
+        let spec = format!(
+            "{{verifiers: ['{}', '{second}'], senders: [shop.example]}}",
+            verifier("new")
+        );
+        let text = domain(
+            "shop",
+            "shop",
+            "{domain: shop.example, outbound: {dkim: {mode: Off}}}",
+        );
+        let compiled = compile(&(text + &account("shop", "ann", &spec))).unwrap();
+        let warnings = compiled.warnings.iter().map(ToString::to_string);
+        warnings.collect::<Vec<String>>()
+    };
+    assert_eq!(warnings(Verifier::from_password("old", [7; 16])), [""; 0]);
+    let output = warnings(Verifier::from_password("old", [8; 16]));
+    assert!(
+        output.len() == 1
+            && output[0].contains("spec.verifiers[1]: it is hashed with another salt"),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn older_account_wins_username_and_squatting_is_rejected() {
+    let spec = |senders: &str| -> SubmissionAccountSpec {
+        serde_json::from_str(&format!("{{\"senders\": [{senders}]}}")).unwrap()
+    };
+    let (shop, bank) = (
+        spec("\"shop.example\""),
+        spec("\"pay.shop.example\", \"shop.example\""),
+    );
+    let web = SubmissionAccountSpec {
+        service_account_name: Some("web".into()),
+        ..shop.clone()
+    };
+    let declared = |domain: &str| -> resource::RelayDomainSpec {
+        serde_json::from_str(&format!("{{\"domain\": \"{domain}\", \"outbound\": {{}}}}")).unwrap()
+    };
+    let own = [
+        ("shop", declared("shop.example")),
+        ("bank", declared("pay.shop.example")),
+    ];
+    let domains = SenderDomains::new(own.iter().map(|(namespace, spec)| (*namespace, spec)));
+    let claim = |namespace, name, created, username| AccountClaim {
+        accepted_as: None,
+        namespace,
+        name,
+        created,
+        username,
+        spec: match (namespace, name) {
+            ("shop", "d" | "g") => &web,
+            ("shop", _) => &shop,
+            _ => &bank,
+        },
+    };
+    let claims = [
+        claim("shop", "a", 5, "printer"),
+        claim("bank", "b", 3, "Printer"),
+        claim("bank", "c", 1, "ann@shop"),
+        claim("shop", "d", 9, "ann@shop"),
+        claim("shop", "e", 9, "ann@shop.example"),
+        claim("bank", "f", 1, "x@shop.example"),
+        claim("shop", "g", 10, "g@shop"),
+    ];
+    let judged = validate_accounts(&domains, &claims);
+    let output = |n: usize| -> Vec<String> {
+        let refusals = judged[n].iter();
+        refusals
+            .map(|one| format!("{} {}: {one}", one.blocks_publishing(), one.field()))
+            .collect()
+    };
+    for (n, texts) in [
+        (
+            0,
+            &["true spec.username: `printer` is the name of bank/b already"][..],
+        ),
+        (
+            1,
+            &["false spec.senders[1]: namespace bank does not send from shop.example"],
+        ),
+        (
+            2,
+            &[
+                "true spec.username: behind the `@` of `ann@shop` stands neither bank nor",
+                "false spec.senders[1]",
+            ],
+        ),
+        (3, &[]),
+        (4, &[]),
+        (
+            5,
+            &[
+                "true spec.username: behind the `@`",
+                "false spec.senders[1]",
+            ],
+        ),
+        (
+            6,
+            &["true spec.serviceAccountName: ServiceAccount web logs in as shop/d already"],
+        ),
+    ] {
+        let output = output(n);
+        let fits = output
+            .iter()
+            .zip(texts)
+            .all(|(output, text)| output.starts_with(text));
+        assert!(fits && output.len() == texts.len(), "{n}: {output:#?}");
+    }
+    let named = ResourceId {
+        namespace: "shop",
+        name: "ann",
+        generation: 1,
+    };
+    let secret = AccountSecret::default();
+    assert_eq!(account_username(named, &shop, &secret), "ann@shop");
+}
+
+/// An EdDSA key beside the one of RFC 7517 appendix A.1 (P-256).
+const JWKS: &str = r#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "AA"}, {"kty": "EC", "crv": "P-256", "kid": "1",
+    "x": "MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4", "y": "4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM"}]}"#;
+
+#[test]
+fn a_service_account_logs_in_by_its_name_and_an_issuers_tokens() {
+    let named = |name| ResourceId {
+        namespace: "shop",
+        name,
+        generation: 1,
+    };
+    let spec = r#"{"serviceAccountName": "web", "senders": ["shop.example"]}"#;
+    let spec: SubmissionAccountSpec = serde_json::from_str(spec).unwrap();
+    let account = submission_account(named("shop-web"), &spec, &AccountSecret::default()).unwrap();
+    let issuer = token_issuer(named("postroad"), "https://kubernetes.test", JWKS).unwrap();
+    let mut node = Documents::default();
+    let documents = [account, issuer].map(|document| (document.key, document.body));
+    assert_eq!(node.apply_changes(documents, []), []);
+    let catalog = node.catalog(&Catalog::default());
+    let found = catalog
+        .account_by_service_account("shop", "web")
+        .expect("it is there");
+    assert_eq!(&*found.username, "shop-web@shop");
+    assert!(catalog.account_by_service_account("bank", "web").is_none());
+    let issuer = catalog.token_issuer().expect("it is there");
+    assert_eq!(&*issuer.issuer, "https://kubernetes.test");
+    for (issuer, jwks) in [("a", "{}"), ("a", r#"{"keys": []}"#), ("", JWKS)] {
+        assert!(
+            token_issuer(named("postroad"), issuer, jwks).is_err(),
+            "{jwks}"
+        );
+    }
+    let output = compile(&account_text(
+        "{serviceAccountName: web, senders: [shop.example]}",
+    ));
+    assert!(output.unwrap_err().contains("on Kubernetes only"));
+}
+
+fn account_text(spec: &str) -> String {
+    domains() + &account("shop", "ann", spec)
+}
+
+#[test]
+fn username_can_move_between_accounts_but_stays_unique() {
+    let documents = |text: &str| {
+        let compiled = compile(&(domains() + text)).unwrap().documents;
+        let accounts = compiled.into_iter();
+        let accounts = accounts.filter(|one| one.key.kind == DocumentKind::SubmissionAccount);
+        accounts.map(|one| (one.key, one.body)).collect::<Vec<_>>()
+    };
+    let with = |name: &str, username: &str| {
+        let verifier = verifier(name);
+        let spec =
+            format!("{{verifiers: ['{verifier}'], senders: [shop.example], username: {username}}}");
+        account("shop", name, &spec)
+    };
+    let mut node = Documents::default();
+    assert_eq!(
+        node.apply_changes(documents(&(with("a", "one") + &with("b", "two"))), []),
+        []
+    );
+    let rejected = node.apply_changes(documents(&with("b", "One")), []);
+    assert_eq!(rejected.len(), 1);
+    assert!(
+        rejected[0].1.contains("SubmissionAccount/shop/a"),
+        "{rejected:?}"
+    );
+    let logs_in = |node: &Documents, username: &str, password: &str| {
+        let catalog = node.catalog(&Catalog::default());
+        let account = catalog.account(username);
+        account.is_some_and(|account| account.verifiers[0].verifies(password))
+    };
+    assert!(logs_in(&node, "one", "a") && logs_in(&node, "two", "b"));
+    assert_eq!(
+        node.apply_changes(documents(&(with("a", "two") + &with("b", "one"))), []),
+        []
+    );
+    assert!(logs_in(&node, "one", "b") && logs_in(&node, "two", "a"));
+}

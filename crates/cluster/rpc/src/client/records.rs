@@ -1,0 +1,266 @@
+//! The client of the Records service: small keyed records in each shard.
+
+use bytes::Bytes;
+use events::Event;
+pub use proto::limits::{RECORD_KEY_MAX, RECORD_VALUE_MAX};
+use tonic::{Code, Response, Status, Streaming};
+
+use super::{CallError, Channel, QueueClient, REQUEST_DEADLINE, describe_status};
+use crate::grpc::records_client::RecordsClient as Stub;
+use crate::tls::MESSAGE_BYTES_MAX;
+use proto::v1::{self, WriteRecordsOutcome};
+
+/// The version of the state machine that introduced records.
+pub const RECORDS_SINCE: u32 = 5;
+/// Maximum writes per call, and also maximum events. Mail waits while they are applied.
+pub const RECORD_WRITES_MAX: usize = 1_000;
+/// Maximum total bytes of keys and values per call, so that they fit in one log entry with framing.
+pub const RECORD_WRITE_BYTES_MAX: usize = 192 * 1024;
+/// Maximum keys per Get request. Mail waits during the lookup. The client splits longer lists.
+pub const RECORD_GETS_MAX: usize = 128;
+
+/// A client for the keyed records in all shards.
+#[derive(Clone)]
+pub struct RecordsClient {
+    client: QueueClient,
+}
+
+/// The outcome of a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WriteOutcome {
+    /// All writes took effect.
+    Applied {
+        /// The new revision of each written record.
+        revision: u64,
+    },
+    /// A record did not have the expected revision. If a response was lost, the conflict may be
+    /// with this same write.
+    Conflict,
+}
+
+/// Changes to the watched keys. No key is in both lists, is added while present, or is removed
+/// while absent.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct KeyChanges {
+    /// New keys.
+    pub added: Vec<Bytes>,
+    /// Deleted and expired keys. A key may be removed some time after it expired.
+    pub removed: Vec<Bytes>,
+    /// Whether the watcher has all keys after applying these changes. Once true, it stays true.
+    pub synced: bool,
+}
+
+/// Follows the keys with one prefix in one shard.
+pub struct KeyWatch {
+    shard: u32,
+    stream: Streaming<v1::WatchRecordsResponse>,
+}
+
+impl KeyWatch {
+    /// Waits for the next changes; cancel safe. After an error the caller starts a new watch, which
+    /// sends all keys again.
+    pub async fn next(&mut self) -> Result<KeyChanges, CallError> {
+        let cause = match self.stream.message().await {
+            Ok(Some(frame)) => {
+                return Ok(KeyChanges {
+                    added: frame.added,
+                    removed: frame.removed,
+                    synced: frame.synced,
+                });
+            }
+            Ok(None) => "the leader changed, or the watcher fell behind".to_owned(),
+            Err(status) => describe_status(&status),
+        };
+        let text = format!(
+            "the watch on records of shard {} ended: {cause}",
+            self.shard
+        );
+        Err(CallError::Declined { text })
+    }
+}
+
+impl QueueClient {
+    /// Returns a client for small keyed records: suppressions, webhook cursors and dead letters.
+    pub fn records(&self) -> RecordsClient {
+        RecordsClient {
+            client: self.clone(),
+        }
+    }
+}
+
+impl RecordsClient {
+    /// Whether the active storage format supports records. False until a queue node has responded;
+    /// see [`QueueClient::ready`].
+    pub fn available(&self) -> bool {
+        self.client.view().state_machine() >= RECORDS_SINCE
+    }
+
+    /// Returns all shard numbers.
+    pub async fn shards(&self) -> Result<Vec<u32>, CallError> {
+        let view = self.client.ready(REQUEST_DEADLINE).await?;
+        Ok((0..view.shards()).collect())
+    }
+
+    /// The shard for a key, by a hash that is part of the stored format.
+    pub async fn shard_for(&self, key: &[u8]) -> Result<u32, CallError> {
+        let view = self.client.ready(REQUEST_DEADLINE).await?;
+        Ok(shard_of(key, view.shards()))
+    }
+
+    /// [`Self::shard_for`] without waiting, for callers that have seen [`Self::available`] or
+    /// [`Self::shards`] succeed.
+    pub fn known_shard_for(&self, key: &[u8]) -> u32 {
+        shard_of(key, self.client.view().shards())
+    }
+
+    /// Applies all writes and records the events, or does nothing. Expected revisions refer to the
+    /// state before the call, and the last write of a key counts. A call whose answer is lost is
+    /// repeated: without an expected revision it may be applied twice.
+    pub async fn write(
+        &self,
+        shard: u32,
+        writes: Vec<v1::RecordWrite>,
+        events: Vec<Event>,
+    ) -> Result<WriteOutcome, CallError> {
+        let request = v1::WriteRecordsRequest {
+            shard,
+            writes,
+            events: events.iter().map(v1::Event::from).collect(),
+        };
+        let ask = |channel| {
+            let request = request.clone();
+            async move { stub(channel).write(request).await.map_err(explain_old_node) }
+        };
+        let answer = self
+            .client
+            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+            .await?;
+        match answer.outcome() {
+            WriteRecordsOutcome::Applied => Ok(WriteOutcome::Applied {
+                revision: answer.revision,
+            }),
+            WriteRecordsOutcome::Conflict => Ok(WriteOutcome::Conflict),
+            _ => Err(CallError::Declined { text: answer.text }),
+        }
+    }
+
+    /// The record of each key, in the order of the keys. An expired record is absent.
+    pub async fn get(
+        &self,
+        shard: u32,
+        keys: Vec<Bytes>,
+    ) -> Result<Vec<Option<v1::Record>>, CallError> {
+        let mut records = Vec::with_capacity(keys.len());
+        for part in keys.chunks(RECORD_GETS_MAX) {
+            let ask = |channel| {
+                let request = v1::GetRecordsRequest {
+                    shard,
+                    keys: part.to_vec(),
+                };
+                async move { stub(channel).get(request).await.map_err(explain_old_node) }
+            };
+            let answer = self
+                .client
+                .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+                .await?;
+            let mut found = answer.records.into_iter().peekable();
+            for key in part {
+                records.push(found.next_if(|record| record.key == *key));
+            }
+        }
+        Ok(records)
+    }
+
+    /// Returns the first `limit` records (minimum 1) with `prefix` whose keys sort after `after`.
+    /// Returns fewer only at the end.
+    pub async fn list(
+        &self,
+        shard: u32,
+        prefix: Bytes,
+        mut after: Bytes,
+        limit: u32,
+    ) -> Result<Vec<v1::Record>, CallError> {
+        let mut records = Vec::new();
+        let mut left = limit.max(1);
+        loop {
+            let request = v1::ListRecordsRequest {
+                shard,
+                prefix: prefix.clone(),
+                after,
+                limit: left,
+            };
+            let ask = |channel| {
+                let request = request.clone();
+                async move { stub(channel).list(request).await.map_err(explain_old_node) }
+            };
+            let page = self
+                .client
+                .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.not_leader.as_ref())
+                .await?;
+            left = left.saturating_sub(page.records.len() as u32);
+            records.extend(page.records);
+            if left == 0 || page.next.is_empty() {
+                return Ok(records);
+            }
+            after = page.next;
+        }
+    }
+
+    /// Starts to follow the keys with `prefix` at the shard's leader.
+    pub async fn watch_keys(&self, shard: u32, prefix: Bytes) -> Result<KeyWatch, CallError> {
+        let ask = |channel| {
+            let prefix = prefix.clone();
+            open_watch(channel, v1::WatchRecordsRequest { shard, prefix })
+        };
+        let (_, stream) = self
+            .client
+            .call_leader(shard, REQUEST_DEADLINE, ask, |r| r.0.as_ref())
+            .await?;
+        Ok(KeyWatch { shard, stream })
+    }
+}
+
+/// The redirect in the first frame, if there is one, and the remaining frames.
+type OpenedWatch = (Option<v1::NotLeader>, Streaming<v1::WatchRecordsResponse>);
+
+async fn open_watch(
+    channel: Channel,
+    request: v1::WatchRecordsRequest,
+) -> Result<Response<OpenedWatch>, Status> {
+    let opened = stub(channel).watch(request).await;
+    let mut stream = opened.map_err(explain_old_node)?.into_inner();
+    let first = stream.message().await?;
+    let first = first.ok_or_else(|| Status::unavailable("the node ended the watch at once"))?;
+    Ok(Response::new((first.not_leader, stream)))
+}
+
+fn stub(channel: Channel) -> Stub<Channel> {
+    Stub::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+fn explain_old_node(status: Status) -> Status {
+    match status.code() {
+        Code::Unimplemented => Status::unimplemented(
+            "its program is too old for suppressions and webhooks; upgrade the queue nodes",
+        ),
+        _ => status,
+    }
+}
+
+fn shard_of(key: &[u8], shards: u32) -> u32 {
+    let hash = u128::from_be_bytes(message::Digest::compute(key).0);
+    (hash % u128::from(shards.max(1))) as u32
+}
+
+#[cfg(test)]
+mod tests {
+    /// With another hash, stored records would no longer be found.
+    #[test]
+    fn keys_are_placed_by_xxh3_128() {
+        let of_empty_input: u128 = 0x99aa_06d3_0147_98d8_6001_c324_468d_497f;
+        for shards in [1, 7, 16, 251] {
+            let shard = u128::from(super::shard_of(b"", shards));
+            assert_eq!(shard, of_empty_input % u128::from(shards));
+        }
+    }
+}

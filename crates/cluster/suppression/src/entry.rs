@@ -1,0 +1,323 @@
+//! A suppression list entry, its key and its stored form.
+
+use bytes::Bytes;
+use events::EventId;
+use jiff::Timestamp;
+use message::Mailbox;
+use prost::Message;
+use proto::v1;
+use unicode_normalization::UnicodeNormalization;
+
+/// Milliseconds in a day.
+pub const DAY_MS: u64 = 86_400_000;
+/// Maximum bytes in a note or actor. Equals the queue's limit for an SMTP reply. Both texts fit in
+/// one record.
+pub const TEXT_BYTES_MAX: usize = 512;
+/// Maximum bytes in a tenant name, the same as the longest Kubernetes name.
+const TENANT_BYTES_MAX: usize = 253;
+/// The keys of all entries start with this.
+pub(crate) const PREFIX: &str = "suppression/";
+/// The actor of automatic entries.
+pub const RULE_ACTOR: &str = "rule";
+/// An entry whose address starts with this covers every address at the domain that follows.
+const ANY_LOCAL_PART: &str = "*@";
+
+/// Why an address is suppressed. The numbers are stored.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum Cause {
+    /// The address was added manually.
+    #[default]
+    Manual = 1,
+    /// Mail to the address bounced.
+    Bounce = 2,
+    /// The recipient reported mail as unwanted.
+    Complaint = 3,
+    /// The recipient unsubscribed.
+    Unsubscribe = 4,
+}
+
+impl Cause {
+    /// Every cause.
+    pub const ALL: [Cause; 4] = [
+        Cause::Manual,
+        Cause::Bounce,
+        Cause::Complaint,
+        Cause::Unsubscribe,
+    ];
+
+    /// Returns the name used in files and on the command line.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Cause::Manual => "manual",
+            Cause::Bounce => "bounce",
+            Cause::Complaint => "complaint",
+            Cause::Unsubscribe => "unsubscribe",
+        }
+    }
+}
+
+/// One suppressed address or domain of one tenant.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Entry {
+    /// The tenant whose mail is suppressed, normalized by [`normalize_tenant`].
+    pub tenant: String,
+    /// The recipient or `*@DOMAIN`, as [`normalize_address`] returns it.
+    pub address: String,
+    /// Why the address is suppressed.
+    pub cause: Cause,
+    /// The bounce or complaint event that created the entry.
+    pub event: Option<EventId>,
+    /// The person who added the entry, or `rule` for automatic entries.
+    pub actor: String,
+    /// The person's comment, or the host's reply.
+    pub note: String,
+    /// Creation time, in ms since the Unix epoch.
+    pub created_ms: Option<u64>,
+    /// Expiry time, in ms since the Unix epoch. `None` if the entry lasts until removed manually.
+    pub expires_ms: Option<u64>,
+}
+
+/// The value of an entry's record.
+#[derive(Clone, PartialEq, Message)]
+struct StoredEntry {
+    #[prost(uint32, tag = "1")]
+    cause: u32,
+    #[prost(string, optional, tag = "2")]
+    event: Option<String>,
+    #[prost(string, tag = "3")]
+    actor: String,
+    #[prost(string, tag = "4")]
+    note: String,
+    #[prost(uint64, optional, tag = "5")]
+    created_ms: Option<u64>,
+}
+
+impl Entry {
+    /// Whether the entry covers a whole domain. A stored automatic entry for the literal recipient
+    /// `*@DOMAIN` covers only that address.
+    pub fn is_domain(&self) -> bool {
+        self.address.starts_with(ANY_LOCAL_PART) && self.actor != RULE_ACTOR
+    }
+
+    /// Whether the entry suppresses the given normalized address.
+    pub fn covers(&self, address: &str) -> bool {
+        self.address == address
+            || self.is_domain() && domain_pattern(address).is_some_and(|it| it == self.address)
+    }
+
+    /// Returns the explanation shown to the sender in the bounce. The note and actor are internal
+    /// and omitted.
+    pub fn explanation(&self) -> String {
+        let cause = match self.cause {
+            Cause::Manual => "an administrator added it",
+            Cause::Bounce => "earlier mail to it bounced",
+            Cause::Complaint => "the recipient complained about earlier mail",
+            Cause::Unsubscribe => "the recipient unsubscribed",
+        };
+        let event = self
+            .event
+            .map(|id| format!(" (event {id})"))
+            .unwrap_or_default();
+        let end = match self.expires_ms {
+            Some(ms) => format!("The entry ends at {}.", format_time(ms)),
+            None => "The relay's administrator can remove the entry.".to_owned(),
+        };
+        let subject = if self.is_domain() {
+            "the recipient's domain"
+        } else {
+            "this address"
+        };
+        format!(
+            "The message was not sent: {subject} is on the suppression list because {cause}{event}. {end}"
+        )
+    }
+
+    /// Whether this entry expires later than `other`.
+    pub(crate) fn outlasts(&self, other: &Entry) -> bool {
+        self.expires_ms.unwrap_or(u64::MAX) > other.expires_ms.unwrap_or(u64::MAX)
+    }
+
+    pub(crate) fn key(&self) -> Bytes {
+        key(&self.tenant, &self.address)
+    }
+
+    pub(crate) fn to_write(&self, expected: Option<u64>) -> v1::RecordWrite {
+        let stored = StoredEntry {
+            cause: self.cause as u32,
+            event: self.event.map(|id| id.to_string()),
+            actor: self.actor.clone(),
+            note: self.note.clone(),
+            created_ms: self.created_ms,
+        };
+        v1::RecordWrite {
+            key: self.key(),
+            value: Some(Bytes::from(stored.encode_to_vec())),
+            expected,
+            expires_ms: self.expires_ms.unwrap_or(0),
+        }
+    }
+
+    /// Decodes a record. The key alone suppresses the address, so an undecodable value yields a
+    /// manual entry.
+    pub(crate) fn from_record(record: &v1::Record) -> Entry {
+        let name = String::from_utf8_lossy(record.key.get(PREFIX.len()..).unwrap_or_default());
+        let (tenant, address) = name.split_once('/').unwrap_or_default();
+        let stored = StoredEntry::decode(&record.value[..]).unwrap_or_default();
+        let cause = Cause::ALL
+            .into_iter()
+            .find(|cause| *cause as u32 == stored.cause);
+        Entry {
+            tenant: tenant.to_owned(),
+            address: address.to_owned(),
+            cause: cause.unwrap_or_default(),
+            event: stored.event.and_then(|id| id.parse().ok()),
+            actor: stored.actor,
+            note: stored.note,
+            created_ms: stored.created_ms,
+            expires_ms: (record.expires_ms > 0).then_some(record.expires_ms),
+        }
+    }
+}
+
+/// Returns the record key for a normalized address, or the tenant's key prefix if `address` is
+/// empty.
+pub(crate) fn key(tenant: &str, address: &str) -> Bytes {
+    let mut key = [PREFIX, tenant, "/", address].concat();
+    key.make_ascii_lowercase();
+    key.into()
+}
+
+/// `*@DOMAIN` for a normalized address; `None` if the address has that form already.
+pub(crate) fn domain_pattern(address: &str) -> Option<String> {
+    let (_, domain) = address.rsplit_once('@')?;
+    (!address.starts_with(ANY_LOCAL_PART)).then(|| [ANY_LOCAL_PART, domain].concat())
+}
+
+/// The address of an automatic entry for this recipient. `*@DOMAIN` is a valid recipient, but gets
+/// no entry: one bounce or complaint must not suppress a whole domain.
+pub fn automatic_address(recipient: &str) -> Option<String> {
+    let address = normalize_address(recipient).ok()?;
+    (!address.starts_with(ANY_LOCAL_PART)).then_some(address)
+}
+
+/// Returns the canonical form of an address: lowercase, NFC, with the domain in A-labels. Accepts
+/// `Name <address>` and `mailto:`.
+///
+/// # Errors
+/// Fails if the text is not exactly one valid address.
+pub fn normalize_address(text: &str) -> Result<String, String> {
+    let text = text.trim_matches(|c: char| {
+        c.is_whitespace() || matches!(c, '\u{200b}'..='\u{200f}' | '\u{feff}')
+    });
+    let bare = match text.strip_suffix('>').and_then(|rest| rest.split_once('<')) {
+        // Another address before the brackets would be lost.
+        Some((name, inner)) if !name.contains('@') || name.trim() == inner => inner.trim(),
+        _ => text,
+    };
+    let bare = bare.strip_prefix("mailto:").unwrap_or(bare);
+    let mailbox = Mailbox::parse(bare, true)
+        .map_err(|error| format!("{:?} is not a mail address: {error}", clean_text(text)))?;
+    let address = mailbox.to_string().to_lowercase();
+    Ok(if address.is_ascii() {
+        address
+    } else {
+        address.nfc().collect()
+    })
+}
+
+/// Validates a tenant name and converts it to lowercase.
+///
+/// # Errors
+/// Fails if the text is not a valid tenant name.
+pub fn normalize_tenant(text: &str) -> Result<String, String> {
+    let name = text.trim();
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    if name.is_empty() || name.len() > TENANT_BYTES_MAX || !name.chars().all(is_allowed) {
+        return Err(format!(
+            "{:?} is not a tenant; give the namespace of the RelayDomain that sends the mail",
+            clean_text(name)
+        ));
+    }
+    Ok(name.to_ascii_lowercase())
+}
+
+/// Converts text to one line without control characters, truncated to [`TEXT_BYTES_MAX`] bytes.
+pub fn clean_text(text: &str) -> String {
+    let blank = |c: char| {
+        if c.is_control() || c.is_whitespace() {
+            ' '
+        } else {
+            c
+        }
+    };
+    let line: String = text.nfc().map(blank).collect();
+    line[..line.floor_char_boundary(TEXT_BYTES_MAX)]
+        .trim()
+        .to_owned()
+}
+
+/// Formats a time as RFC 3339 in UTC, to the second.
+pub fn format_time(ms: u64) -> String {
+    let time = Timestamp::from_second((ms / 1000) as i64).unwrap_or(Timestamp::MAX);
+    format!("{time:.0}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_variants_normalize_to_one_form() {
+        for text in [
+            "JÖRG@Bücher.example",
+            " <jo\u{308}rg@XN--BCHER-KVA.example.>\u{a0}",
+            "Jörg M. <\"jörg\"@bücher.example>",
+            "mailto:jörg@bücher.example",
+        ] {
+            assert_eq!(
+                normalize_address(text).unwrap(),
+                "jörg@xn--bcher-kva.example"
+            );
+        }
+        for text in ["", "bob", "@a.example", "a@a.example, B <b@a.example>"] {
+            assert!(normalize_address(text).is_err(), "{text}");
+        }
+        assert!(normalize_tenant("shop/other").is_err());
+    }
+
+    #[test]
+    fn the_stored_form_is_stable_and_any_value_suppresses() {
+        let mut record = v1::Record {
+            key: Bytes::from_static(b"suppression/shop/a/b@else.example"),
+            value: Bytes::from_static(b"\x08\x03\x12\x051-2-3\x1a\x03ann\x22\x06secret\x28\x07"),
+            revision: 1,
+            expires_ms: DAY_MS,
+        };
+        let entry = Entry::from_record(&record);
+        assert_eq!(
+            (&*entry.tenant, &*entry.address),
+            ("shop", "a/b@else.example")
+        );
+        let text = entry.explanation();
+        assert!(text.ends_with("complained about earlier mail (event 1-2-3). The entry ends at 1970-01-02T00:00:00Z."), "{text}");
+        assert!(!text.contains("secret"));
+        assert_eq!(entry.to_write(None).value.unwrap(), record.value);
+        record.value = Bytes::from_static(b"\xff");
+        assert_eq!(Entry::from_record(&record).cause, Cause::Manual);
+    }
+
+    #[test]
+    fn only_manual_entries_cover_a_domain() {
+        let entry = |address: &str, actor: &str| Entry {
+            address: normalize_address(address).unwrap(),
+            actor: actor.into(),
+            ..Entry::default()
+        };
+        assert!(entry("*@Bücher.example", "ann").is_domain());
+        assert!(!entry("*@a.example", RULE_ACTOR).is_domain());
+        assert!(!entry("b*@a.example", "ann").is_domain());
+        assert!(!entry("\"*@b\"@a.example", "ann").is_domain());
+        let quoted = domain_pattern("\"a@b\"@c.example");
+        assert_eq!(quoted.as_deref(), Some("*@c.example"));
+    }
+}

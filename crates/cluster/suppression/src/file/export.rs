@@ -1,0 +1,123 @@
+//! Writes entries as CSV.
+
+use message::escape;
+
+use crate::entry::{Entry, format_time};
+
+/// Spreadsheets treat a cell starting with one of these as a formula. A leading apostrophe escapes
+/// them, and itself.
+const ESCAPED: [char; 5] = ['=', '+', '-', '@', '\''];
+
+/// Writes the entries as CSV with a header row, readable by [`import`](super::import()).
+///
+/// # Errors
+/// Fails if the CSV writer fails.
+pub fn export(entries: &[Entry]) -> std::io::Result<String> {
+    let mut writer = csv::WriterBuilder::new()
+        .quote_style(csv::QuoteStyle::Always)
+        .from_writer(Vec::new());
+    writer.write_record([
+        "tenant", "address", "cause", "created", "expires", "event_id", "actor", "note",
+    ])?;
+    for entry in entries {
+        writer.write_record([
+            escape_cell(&entry.tenant),
+            escape_cell(&entry.address),
+            entry.cause.as_str().to_owned(),
+            entry.created_ms.map(format_time).unwrap_or_default(),
+            entry.expires_ms.map(format_time).unwrap_or_default(),
+            // A spreadsheet would turn 3-12-0 into a date.
+            entry.event.map(|id| format!("'{id}")).unwrap_or_default(),
+            escape_cell(&entry.actor),
+            escape_cell(&entry.note),
+        ])?;
+    }
+    let bytes = writer.into_inner().map_err(|error| error.into_error())?;
+    let mut text = String::from_utf8(bytes).map_err(std::io::Error::other)?;
+    // Excel recognizes UTF-8 only by its byte order mark.
+    if !text.is_ascii() {
+        text.insert(0, '\u{feff}');
+    }
+    Ok(text)
+}
+
+/// Keeps a spreadsheet from reading the text as a formula, and escapes direction overrides and the
+/// like.
+///
+/// Where the list separator is a semicolon, a spreadsheet starts a cell after each one, so those
+/// places are escaped too.
+pub fn escape_cell(cell: &str) -> String {
+    let escape_part = |part: &str| {
+        if needs_escape(part) {
+            format!("'{part}")
+        } else {
+            part.to_owned()
+        }
+    };
+    // Text that already looks like an escape must survive the import as it is.
+    let mut text = String::with_capacity(cell.len());
+    for (at, c) in cell.char_indices() {
+        match c {
+            '\\' if escaped_char(&cell[at..]).is_some() => text.push_str("\\u005c"),
+            c if c.is_control() => text.push(' '),
+            c => text.push(c),
+        }
+    }
+    escape::line(&text)
+        .split(';')
+        .map(escape_part)
+        .collect::<Vec<_>>()
+        .join(";")
+}
+
+/// Undoes the escaping of an export.
+pub(super) fn unescape(cell: &str) -> String {
+    let parts = cell.split(';').map(|part| {
+        part.strip_prefix('\'')
+            .filter(|rest| needs_escape(rest))
+            .unwrap_or(part)
+    });
+    let cell = parts.collect::<Vec<_>>().join(";");
+    let (mut text, mut rest) = (String::with_capacity(cell.len()), cell.as_str());
+    while let Some(first) = rest.chars().next() {
+        let (c, bytes) = escaped_char(rest).unwrap_or((first, first.len_utf8()));
+        text.push(c);
+        rest = &rest[bytes..];
+    }
+    text
+}
+
+/// Decodes the `\uXXXX` escape at the start of `text`. Returns the character and the number of
+/// bytes consumed.
+fn escaped_char(text: &str) -> Option<(char, usize)> {
+    const UNIT_BYTES: usize = "\\u0000".len();
+    let units = [0, UNIT_BYTES].into_iter().map_while(|at| {
+        let digits = text.get(at..at + UNIT_BYTES)?.strip_prefix("\\u")?;
+        u16::from_str_radix(digits, 16).ok()
+    });
+    let c = char::decode_utf16(units).next()?.ok()?;
+    (c == '\\' || escape::is_unsafe(c)).then_some((c, UNIT_BYTES * c.len_utf16()))
+}
+
+fn needs_escape(part: &str) -> bool {
+    part.trim_start_matches([' ', '"']).starts_with(ESCAPED)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn misleading_characters_are_escaped_and_restored() {
+        for (text, cell) in [
+            ("a\u{202e}b\u{2028}@x.example", r"a\u202eb\u2028@x.example"),
+            ("\u{e0041};=1", r"\udb40\udc41;'=1"),
+            (r"\u202e \u005c", r"\u005cu202e \u005cu005c"),
+            ("\\\u{202e}", r"\\u202e"),
+            (r"C:\users \u0041", r"C:\users \u0041"),
+        ] {
+            assert_eq!(escape_cell(text), cell);
+            assert_eq!(unescape(cell), text);
+        }
+    }
+}

@@ -1,0 +1,527 @@
+//! Converts between queue and SMTP types for one attempt: a handout to a transaction, and an
+//! outcome to per-recipient results.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use lease::ItemId;
+use lease::transaction::{is_local_rejection, is_retryable_on_next_host};
+use message::code::report;
+use message::{Envelope, Mailbox, Reply, ReversePath};
+use proto::v1;
+use smtp::client::{Failure, FailureScope, Outcome, RecipientOutcome, Stage, Transaction, Verdict};
+
+use crate::batch;
+use crate::reach::{self, Redirect};
+use crate::reason;
+use crate::route::{Hop, NoRoute};
+use crate::signature::Signature;
+use crate::tls;
+
+/// Maximum bytes of reply text sent to the queue (`log.proto`).
+pub(crate) const TEXT_BYTES_MAX: usize = 512;
+
+/// A leased queue item being delivered.
+#[derive(Debug)]
+pub(crate) struct DeliveryItem {
+    pub(crate) item: ItemId,
+    pub(crate) shard: u32,
+    /// The lease handout. Lists only the recipients that are still pending.
+    pub(crate) handout: Box<v1::Handout>,
+    /// Final results so far in this attempt: from an earlier host's rejections, or from earlier
+    /// transactions with this host.
+    pub(crate) final_results: Vec<v1::RecipientResult>,
+    /// The recipients that `final_results` refers to.
+    pub(crate) final_recipients: Vec<v1::HandoutRecipient>,
+    /// Recipients that are redirected to the same address as the only open one. They get its
+    /// result, and no RCPT of their own.
+    pub(crate) merged: Vec<u32>,
+    /// Set if this attempt goes to `delivery.redirectTo`.
+    pub(crate) redirect: Option<Redirect>,
+    /// For noticing a recipient that is suppressed while the item waits on this node.
+    pub(crate) unlisted: suppression::ScreenedKeys,
+    /// Number of connections lost while delivering this item.
+    pub(crate) lost_connections: u32,
+    /// The smart host that rejected the item's null sender in this attempt.
+    pub(crate) null_sender_refused_by: Option<String>,
+    /// The message's DKIM signature, shared with its other items.
+    pub(crate) signature: Arc<Signature>,
+}
+
+impl DeliveryItem {
+    /// The destination's canonical text.
+    pub(crate) fn destination(&self) -> &str {
+        self.handout
+            .message
+            .as_ref()
+            .map_or("", |message| &message.destination)
+    }
+
+    /// Returns the domain to deliver to: the destination, unless the recipients were redirected.
+    pub(crate) fn recipient_domain(&self) -> Cow<'_, str> {
+        let destination = self.destination();
+        let first = self.handout.recipients.first();
+        let address = first.map_or("", |one| &one.address);
+        let written = address.rsplit_once('@').map(|(_, domain)| domain);
+        if written.is_none_or(|domain| domain.eq_ignore_ascii_case(destination)) {
+            return destination.into();
+        }
+        match Mailbox::parse(address, true) {
+            Ok(mailbox) => mailbox.destination().as_str().to_owned().into(),
+            Err(_) => destination.into(),
+        }
+    }
+
+    /// Returns the tenant that owns the message.
+    pub(crate) fn tenant(&self) -> &str {
+        let message = self.handout.message.as_ref();
+        message.map_or("", |message| &message.tenant)
+    }
+
+    /// Returns the message's traffic class.
+    pub(crate) fn class(&self) -> &str {
+        let message = self.handout.message.as_ref();
+        message.map_or("", |message| &message.class)
+    }
+
+    /// The address of a recipient, by its number.
+    pub(crate) fn address_of(&self, recipient: u32) -> &str {
+        let mut all = self.handout.recipients.iter().chain(&self.final_recipients);
+        let found = all.find(|one| one.recipient == recipient);
+        found.map_or("", |one| &one.address)
+    }
+
+    /// Returns the result of the first pending recipient. Results of excluded recipients say
+    /// nothing about the host.
+    pub(crate) fn first_open<'a>(
+        &self,
+        results: &'a [v1::RecipientResult],
+    ) -> Option<&'a v1::RecipientResult> {
+        let first = self.handout.recipients.first()?.recipient;
+        results.iter().find(|result| result.recipient == first)
+    }
+
+    /// Returns the message's arrival time in Unix milliseconds.
+    pub(crate) fn arrived_ms(&self) -> u64 {
+        let message = self.handout.message.as_ref();
+        message.map_or(0, |message| message.arrived_ms)
+    }
+
+    /// Returns the pending recipients for the next transaction with this host.
+    pub(crate) fn batch(&self, hop: &Hop) -> &[v1::HandoutRecipient] {
+        let open = &self.handout.recipients;
+        let max = hop.recipients_per_message.filter(|max| *max > 0);
+        &open[..max.map_or(open.len(), |max| open.len().min(max as usize))]
+    }
+
+    /// Builds the next SMTP transaction. The error describes an invalid handout.
+    pub(crate) fn transaction(&self, hop: &Hop) -> Result<Transaction, String> {
+        let message = self
+            .handout
+            .message
+            .as_ref()
+            .ok_or("the queue handed out an item without its message")?;
+        let return_path = ReversePath::parse(&message.return_path, true).map_err(|error| {
+            format!(
+                "the return path {:?} is not valid: {error}",
+                message.return_path
+            )
+        })?;
+        let mut envelope = Envelope::new(return_path);
+        for (number, recipient) in self.batch(hop).iter().enumerate() {
+            if let Some(dsn) = &recipient.dsn {
+                envelope.recipient_dsn.insert(number, dsn.into());
+            }
+            let mailbox = Mailbox::parse(&recipient.address, true).map_err(|error| {
+                format!(
+                    "the recipient {:?} is not valid: {error}",
+                    recipient.address
+                )
+            })?;
+            envelope.recipients.push(mailbox);
+        }
+        if envelope.recipients.is_empty() {
+            return Err("the queue handed out an item without recipients".into());
+        }
+        envelope.dsn = message.dsn.as_ref().map(Into::into).unwrap_or_default();
+        envelope.eight_bit = message.eight_bit;
+        envelope.smtputf8 = message.smtputf8;
+        Ok(Transaction {
+            envelope,
+            size: message.size,
+        })
+    }
+
+    /// Returns all results, using `result` for every pending recipient.
+    pub(crate) fn results_for_all(&self, result: &v1::RecipientResult) -> Vec<v1::RecipientResult> {
+        self.build_results(|_| result.clone())
+    }
+
+    /// The results of a transaction. Recipients beyond its batch are deferred.
+    pub(crate) fn results(&self, outcome: &Outcome, at: &AttemptInfo) -> Vec<v1::RecipientResult> {
+        let wishes = |n: usize| self.handout.recipients[n].dsn.is_some();
+        let of_all = batch::session_wide_rejection(outcome);
+        self.build_results(|n| match outcome.recipients.get(n).or(of_all) {
+            Some(one) => v1::RecipientResult {
+                dsn_passed: at.dsn && wishes(n) && one.verdict == Verdict::Delivered,
+                reason: reason::classify_outcome(one, outcome.recipients.len()),
+                ..at.result(one)
+            },
+            None => at.not_offered(),
+        })
+    }
+
+    /// The results for the journal while the reply to the final dot is awaited.
+    pub(crate) fn if_lost(&self, hop: &Hop, at: &AttemptInfo) -> Vec<v1::RecipientResult> {
+        let offered = self.batch(hop).len();
+        self.build_results(|n| {
+            if n < offered {
+                at.if_lost()
+            } else {
+                at.not_offered()
+            }
+        })
+    }
+
+    /// Returns the final results plus `result(index)` for each pending recipient, in recipient
+    /// order.
+    fn build_results(
+        &self,
+        result: impl Fn(usize) -> v1::RecipientResult,
+    ) -> Vec<v1::RecipientResult> {
+        let open = self.handout.recipients.iter().enumerate();
+        let open = open.map(|(n, recipient)| v1::RecipientResult {
+            recipient: recipient.recipient,
+            ..result(n)
+        });
+        let mut results: Vec<_> = self.final_results.iter().cloned().chain(open).collect();
+        if !self.handout.recipients.is_empty() {
+            let all = results.iter_mut();
+            for one in all.filter(|one| self.merged.contains(&one.recipient)) {
+                *one = v1::RecipientResult {
+                    recipient: one.recipient,
+                    dsn_passed: false,
+                    ..result(0)
+                };
+            }
+        }
+        results.sort_by_key(|result| result.recipient);
+        results
+    }
+
+    /// Keeps the recipients that the next host might accept pending, and finalizes the other
+    /// results.
+    pub(crate) fn retain_for_next_host(&mut self, results: &[v1::RecipientResult]) {
+        // A recipient that was left out of this attempt has no host, and keeps its result.
+        let left_out = self
+            .final_results
+            .iter()
+            .filter(|one| one.remote_host.is_empty());
+        let left_out: HashSet<u32> = left_out.map(|one| one.recipient).collect();
+        let open = results
+            .iter()
+            .filter(|result| is_retryable_on_next_host(result));
+        let open = open.map(|result| result.recipient);
+        let open = open.filter(|one| !left_out.contains(one) && !self.merged.contains(one));
+        let open: HashSet<u32> = open.collect();
+        // Reopen the recipients of earlier transactions.
+        self.handout.recipients.append(&mut self.final_recipients);
+        self.handout.recipients.sort_by_key(|one| one.recipient);
+        self.retain_pending(&open, results);
+    }
+
+    /// Keeps the `open` recipients pending and finalizes the other results.
+    pub(crate) fn retain_pending(&mut self, open: &HashSet<u32>, results: &[v1::RecipientResult]) {
+        let recipients = std::mem::take(&mut self.handout.recipients);
+        let (open_still, decided): (Vec<_>, Vec<_>) = recipients
+            .into_iter()
+            .partition(|recipient| open.contains(&recipient.recipient));
+        self.handout.recipients = open_still;
+        self.final_recipients.extend(decided);
+        let decided = results.iter();
+        let decided = decided.filter(|result| !open.contains(&result.recipient));
+        self.final_results = decided.cloned().collect();
+    }
+
+    /// Returns whether an earlier transaction in this attempt delivered to some recipients.
+    pub(crate) fn is_delivered_in_part(&self) -> bool {
+        lease::any_delivered(&self.final_results)
+    }
+
+    /// Builds the settle request for these results under the given lease token and session.
+    pub(crate) fn settle_request(
+        &self,
+        token: u64,
+        session: u64,
+        results: Vec<v1::RecipientResult>,
+    ) -> v1::SettleRequest {
+        v1::SettleRequest {
+            request: 0,
+            shard: self.shard,
+            item: Some(self.item.to_wire()),
+            token,
+            session,
+            release: false,
+            results: reach::annotate(self.redirect.as_ref(), reason::classify_remaining(results)),
+        }
+    }
+}
+
+/// Host, timing and TLS details shared by all results of one attempt.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AttemptInfo {
+    pub(crate) host: String,
+    pub(crate) address: String,
+    pub(crate) smart_host: bool,
+    pub(crate) connect_ms: u32,
+    pub(crate) total_ms: u32,
+    /// See `Connection::tls`.
+    pub(crate) tls: String,
+    /// See `Connection::tls_failure`.
+    pub(crate) no_tls: String,
+    /// See `Connection::plaintext_reason`.
+    pub(crate) in_clear: &'static str,
+    /// Selectors of the DKIM keys that signed the message.
+    pub(crate) selectors: Vec<String>,
+    /// Whether the host supports DSN, and so received the sender's notification options.
+    pub(crate) dsn: bool,
+}
+
+impl AttemptInfo {
+    pub(crate) fn for_hop(hop: &Hop, connect_ms: u32, total_ms: u32) -> AttemptInfo {
+        AttemptInfo {
+            host: hop.host.clone(),
+            address: hop.address.to_string(),
+            smart_host: hop.smart_host,
+            connect_ms,
+            total_ms,
+            ..AttemptInfo::default()
+        }
+    }
+
+    fn base(&self) -> v1::RecipientResult {
+        v1::RecipientResult {
+            remote_host: self.host.clone(),
+            remote_address: self.address.clone(),
+            smart_host: self.smart_host,
+            connect_ms: self.connect_ms,
+            total_ms: self.total_ms,
+            tls: self.tls.clone(),
+            dkim_selectors: self.selectors.clone(),
+            ..Default::default()
+        }
+    }
+
+    /// Builds a locally generated deferral.
+    pub(crate) fn deferred(&self, enhanced: &str, text: &str) -> v1::RecipientResult {
+        let mut result = self.base();
+        result.set_verdict(v1::Verdict::Deferred);
+        result.enhanced = enhanced.to_string();
+        result.text = truncate_text(text);
+        result
+    }
+
+    /// Builds the result for a recipient whose transaction never started. RFC 3463 X.5.3: too many
+    /// recipients.
+    fn not_offered(&self) -> v1::RecipientResult {
+        let text = "the attempt ended before this recipient's turn (limits.recipientsPerMessage)";
+        self.deferred("4.5.3", text)
+    }
+
+    /// Builds the result that is journaled while the reply to the final dot is pending.
+    pub(crate) fn if_lost(&self) -> v1::RecipientResult {
+        // RFC 3463 X.4.2: bad connection.
+        let text = "this node ended after the final dot and before the reply: the message may have been delivered";
+        v1::RecipientResult {
+            ambiguous: true,
+            ..self.deferred("4.4.2", text)
+        }
+    }
+
+    fn result(&self, outcome: &RecipientOutcome) -> v1::RecipientResult {
+        let mut result = self.base();
+        result.set_verdict(verdict(outcome.verdict));
+        result.code = outcome.reply.as_ref().map_or(0, |reply| reply.code.into());
+        result.enhanced = outcome.enhanced.to_string();
+        result.text = truncate_text(&with_enhanced_code(outcome.reply.as_ref(), &outcome.text));
+        if outcome.verdict == Verdict::Delivered && !self.in_clear.is_empty() {
+            result.text = truncate_text(&format!(
+                "{} (sent in clear: {})",
+                result.text, self.in_clear
+            ));
+        }
+        result.ambiguous = outcome.ambiguous;
+        self.attribute_to_tls_failure(outcome.scope, result)
+    }
+
+    /// Attributes a rejection of plaintext to the earlier TLS handshake failure, and defers.
+    /// Another host of the domain may succeed.
+    fn attribute_to_tls_failure(
+        &self,
+        about: FailureScope,
+        result: v1::RecipientResult,
+    ) -> v1::RecipientResult {
+        if self.no_tls.is_empty()
+            || about != FailureScope::Setup
+            || !tls::mentions_tls(&result.text)
+        {
+            return result;
+        }
+        let reply_text = format!("{} {}", result.code, result.text);
+        let text = format!("{}; in clear it takes no mail: {reply_text}", self.no_tls);
+        self.deferred(&report::TLS_FAILED.to_string(), &text)
+    }
+
+    /// Builds the result for a session that ended before a transaction: the greeting was a
+    /// rejection, or the connection was lost.
+    pub(crate) fn session_failure(&self, failure: &Failure) -> v1::RecipientResult {
+        let mut result = self.base();
+        result.set_verdict(verdict(failure.verdict));
+        result.code = failure.reply.as_ref().map_or(0, |reply| reply.code.into());
+        result.enhanced = failure.enhanced.to_string();
+        result.text = truncate_text(&with_enhanced_code(failure.reply.as_ref(), &failure.text));
+        self.attribute_to_tls_failure(failure.scope, result)
+    }
+}
+
+/// Describes why no session was established: the host's reply or the error.
+pub(crate) fn cause(result: &v1::RecipientResult) -> String {
+    match result.code {
+        0 => result.text.clone(),
+        code => format!(
+            "{} takes no connection: {code} {}",
+            result.remote_host, result.text
+        ),
+    }
+}
+
+/// Builds the result for a destination without a route.
+pub(crate) fn unroutable(no: &NoRoute) -> v1::RecipientResult {
+    let mut result = v1::RecipientResult {
+        never_reached: true,
+        ..Default::default()
+    };
+    result.set_verdict(if no.permanent {
+        v1::Verdict::Failed
+    } else {
+        v1::Verdict::Deferred
+    });
+    result.enhanced = no.enhanced.to_string();
+    result.text = truncate_text(&no.text);
+    result
+}
+
+/// Returns whether the connection was lost before the message could have been accepted, so that it
+/// may be retried immediately on another connection or host (RFC 5321 section 5.1).
+pub(crate) fn is_retryable_connection_loss(outcome: &Outcome) -> bool {
+    outcome.recipients.iter().all(|recipient| {
+        let of_session = recipient.reply.is_some() && recipient.scope == FailureScope::Session;
+        let closed = of_session && recipient.stage <= Stage::Mail;
+        let silent = recipient.reply.is_none() && recipient.stage < Stage::FinalDot;
+        recipient.verdict == Verdict::Deferred && !recipient.ambiguous && (closed || silent)
+    })
+}
+
+/// Returns whether the host demands authentication in an already authenticated session, after token
+/// expiry or a password change. A new connection authenticates again.
+pub(crate) fn needs_reauthentication(outcome: &Outcome) -> bool {
+    outcome.recipients.iter().all(|recipient| {
+        let code = recipient.reply.as_ref().map(|reply| reply.code);
+        recipient.verdict == Verdict::Deferred
+            && recipient.scope == FailureScope::Setup
+            && matches!(code, Some(530 | 535))
+    })
+}
+
+/// Returns whether MAIL was permanently rejected. On a reused connection this may only mean that
+/// the host allows one message per connection ("503 nested MAIL command"), which a new connection
+/// will reveal.
+pub(crate) fn may_need_new_connection(outcome: &Outcome) -> bool {
+    outcome.recipients.iter().all(|recipient| {
+        recipient.stage == Stage::Mail
+            && recipient.verdict == Verdict::Failed
+            && recipient.reply.is_some()
+    })
+}
+
+/// Returns whether the host accepted the message for any recipient.
+pub(crate) fn any_accepted(outcome: &Outcome) -> bool {
+    let mut all = outcome.recipients.iter();
+    all.any(|recipient| recipient.verdict == Verdict::Delivered)
+}
+
+/// Returns whether the host itself deferred any recipient. That applies to all of the host's
+/// addresses.
+pub(crate) fn host_deferred(results: &[v1::RecipientResult]) -> bool {
+    let told = |result: &v1::RecipientResult| result.code > 0;
+    let later = |result: &v1::RecipientResult| result.verdict() == v1::Verdict::Deferred;
+    results.iter().any(|result| told(result) && later(result))
+}
+
+/// Merges two hosts' results for the same recipients. The later result wins, unless it is a local
+/// rejection and the earlier one is a deferral. `now` is `None` if the later host produced no
+/// results.
+pub(crate) fn merge(
+    before: Vec<v1::RecipientResult>,
+    now: Option<Vec<v1::RecipientResult>>,
+) -> Vec<v1::RecipientResult> {
+    let Some(now) = now else { return before };
+    let one = |(before, now): (v1::RecipientResult, v1::RecipientResult)| {
+        let keeps = is_local_rejection(&now) && before.verdict() == v1::Verdict::Deferred;
+        if keeps { before } else { now }
+    };
+    before.into_iter().zip(now).map(one).collect()
+}
+
+/// Returns the outcome with all results turned into deferrals, for a permanent rejection that is
+/// not yet trusted.
+pub(crate) fn as_deferred(outcome: &Outcome) -> Outcome {
+    let mut outcome = outcome.clone();
+    for recipient in &mut outcome.recipients {
+        recipient.verdict = Verdict::Deferred;
+        recipient.enhanced.class = 4;
+    }
+    outcome
+}
+
+/// Turns a locally generated result into a deferral.
+pub(crate) fn make_deferred(result: &mut v1::RecipientResult) {
+    result.set_verdict(v1::Verdict::Deferred);
+    if result.enhanced.starts_with('5') {
+        result.enhanced.replace_range(..1, "4");
+    }
+}
+
+/// Turns local rejections into deferrals, because an unreachable or untried host may support what
+/// the others lack.
+pub(crate) fn defer_local_rejections(results: &mut [v1::RecipientResult]) {
+    for result in results
+        .iter_mut()
+        .filter(|result| is_local_rejection(result))
+    {
+        make_deferred(result);
+        result.text = truncate_text(&format!("{}; another host was not asked", result.text));
+    }
+}
+
+fn verdict(verdict: Verdict) -> v1::Verdict {
+    match verdict {
+        Verdict::Delivered => v1::Verdict::Delivered,
+        Verdict::Deferred => v1::Verdict::Deferred,
+        Verdict::Failed => v1::Verdict::Failed,
+    }
+}
+
+/// Prefixes a reply's text with its enhanced status code, if any, so that a DSN quotes the next hop
+/// verbatim (RFC 3464 2.3.6).
+pub(crate) fn with_enhanced_code(reply: Option<&Reply>, text: &str) -> String {
+    match reply.and_then(|reply| reply.enhanced) {
+        Some(enhanced) => format!("{enhanced} {text}"),
+        None => text.to_owned(),
+    }
+}
+
+pub(crate) fn truncate_text(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace('\n', " ")
+}

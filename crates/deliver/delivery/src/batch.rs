@@ -1,0 +1,62 @@
+//! Splitting the recipients of an item over several transactions with one host.
+//!
+//! A transaction is for the first open recipients, so its outcome may be shorter than their list.
+
+use std::collections::HashSet;
+
+use events::Reason;
+use message::Reply;
+use proto::v1;
+use smtp::client::{
+    FailureScope, NextHop, Outcome, RecipientOutcome, Stage, Verdict, reason_from_reply,
+};
+
+/// Returns a rejection that would also apply to further transactions: the host is closing the
+/// connection, or rejects this relay.
+pub(crate) fn session_wide_rejection(outcome: &Outcome) -> Option<&RecipientOutcome> {
+    let all = &outcome.recipients;
+    let closes = |one: &&RecipientOutcome| one.reply.as_ref().is_some_and(|it| it.code == 421);
+    let refuses_relay = all.iter().all(|one| one.scope == FailureScope::Setup);
+    all.iter()
+        .find(closes)
+        .or(all.first().filter(|_| refuses_relay))
+}
+
+/// Returns the numbers of the `open` recipients that need another transaction. The set is always
+/// smaller than `open`, which guarantees termination.
+pub(crate) fn remaining_recipients(
+    outcome: &Outcome,
+    open: &[v1::HandoutRecipient],
+) -> HashSet<u32> {
+    let all = &outcome.recipients;
+    let is_lost = |one: &RecipientOutcome| one.verdict == Verdict::Deferred && one.reply.is_none();
+    // A possibly delivered item must be settled, because it could be released while waiting for a
+    // connection.
+    let ends_attempt = |one: &RecipientOutcome| one.ambiguous || is_lost(one);
+    if all.is_empty() || all.iter().any(ends_attempt) || session_wide_rejection(outcome).is_some() {
+        return HashSet::new();
+    }
+    // If the host accepted no recipient, a shorter list would not help (RFC 5321 section
+    // 4.5.3.1.10).
+    let took_some = all.iter().any(|one| one.verdict == Verdict::Delivered);
+    let is_left = |n: &usize| {
+        all.get(*n)
+            .is_none_or(|one| took_some && is_too_many_recipients(one))
+    };
+    let left = (0..open.len()).filter(is_left);
+    left.map(|n| open[n].recipient).collect()
+}
+
+/// Returns whether a recipient was deferred for exceeding the per-transaction limit. A full mailbox
+/// (RFC 3463 X.2.2) or disk (X.3.1) uses the same reply codes, but would fail again.
+fn is_too_many_recipients(outcome: &RecipientOutcome) -> bool {
+    let says_so = |reply: &Reply| {
+        let has_code =
+            matches!(reply.code, 452 | 552) && reply.enhanced.is_none_or(|code| code.subject == 5);
+        (has_code || outcome.scope == FailureScope::Session)
+            && reason_from_reply(reply, Stage::Rcpt, NextHop::Mx) != Reason::Mailbox
+    };
+    outcome.stage == Stage::Rcpt
+        && outcome.verdict == Verdict::Deferred
+        && outcome.reply.as_ref().is_some_and(says_so)
+}

@@ -1,0 +1,175 @@
+//! Changes that a smart host needs in a message's header. Pure.
+//!
+//! Some hosts take mail only from the address of our account: it replaces the author in From, and
+//! the author moves to Reply-To. Some take only one DKIM-Signature.
+//!
+//! The signer and the [`Editor`] both call [`HeaderEdit::apply`], so they get the same header.
+
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use message::author;
+use message::header::field_name;
+use message::limits::HEADER_BYTES_MAX;
+
+use crate::route::Hop;
+
+mod authors;
+#[cfg(test)]
+mod tests;
+
+/// The header must end within this many bytes: the edge's limit plus the relay's own fields.
+/// Otherwise the message is not edited.
+const HEADER_SEARCH_BYTES: usize = 2 * HEADER_BYTES_MAX;
+
+const SIGNATURE: &str = "DKIM-Signature";
+
+/// What to change for one host.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct HeaderEdit {
+    /// The address that From must have.
+    pub(crate) sender: Option<Arc<str>>,
+    /// At most one DKIM-Signature may be sent.
+    pub(crate) single_signature: bool,
+}
+
+impl HeaderEdit {
+    pub(crate) fn for_hop(hop: &Hop) -> HeaderEdit {
+        HeaderEdit {
+            sender: hop.sender.clone(),
+            single_signature: hop.single_signature,
+        }
+    }
+
+    pub(crate) fn is_needed(&self) -> bool {
+        self.sender.is_some() || self.single_signature
+    }
+
+    /// Edits a header block without its empty line.
+    pub(crate) fn apply(&self, block: &[u8]) -> Vec<u8> {
+        let mut fields = fields(block);
+        let from = self.sender.as_deref();
+        if let Some(from) = from.and_then(|address| new_from(&fields, address)) {
+            return replace_author(&fields, &from);
+        }
+        if self.single_signature {
+            keep_one_signature(&mut fields);
+        }
+        fields.concat()
+    }
+}
+
+/// Applies an edit to a message that comes in pieces.
+#[derive(Debug)]
+pub(crate) struct Editor {
+    edit: HeaderEdit,
+    /// The header bytes buffered so far. `None` once the header has been emitted.
+    buffer: Option<BytesMut>,
+}
+
+impl Editor {
+    pub(crate) fn new(edit: HeaderEdit) -> Editor {
+        Editor {
+            buffer: edit.is_needed().then(BytesMut::new),
+            edit,
+        }
+    }
+
+    /// Returns whether further chunks pass through unchanged.
+    pub(crate) fn is_done(&self) -> bool {
+        self.buffer.is_none()
+    }
+
+    /// Processes the next chunk and returns the bytes to send.
+    pub(crate) fn push(&mut self, piece: Bytes, last: bool) -> Bytes {
+        let Some(mut buffer) = self.buffer.take() else {
+            return piece;
+        };
+        buffer.extend_from_slice(&piece);
+        let Some(end) = memchr::memmem::find(&buffer, b"\r\n\r\n") else {
+            if !last && buffer.len() <= HEADER_SEARCH_BYTES {
+                self.buffer = Some(buffer);
+                return Bytes::new();
+            }
+            return buffer.freeze();
+        };
+        let body = buffer.split_off(end + 2);
+        let mut written = self.edit.apply(&buffer);
+        written.extend_from_slice(&body);
+        written.into()
+    }
+}
+
+/// The fields that replace From; `None` if the message is from `address` alone already.
+fn new_from(fields: &[&[u8]], address: &str) -> Option<Vec<u8>> {
+    let count = |name: &str| fields.iter().filter(|field| has_name(field, name)).count();
+    let from = fields.iter().find(|field| has_name(field, "From"));
+    let authors = from.map_or_else(Vec::new, |from| authors::parse(value(from)));
+    let is_account = matches!(&authors[..], [only] if only.has_address(address));
+    if is_account && count("From") == 1 && count("Sender") == 0 {
+        return None;
+    }
+    let name = authors.first().map_or(&[][..], |first| &first.name[..]);
+    let mut written = [&b"From: "[..], &authors::mailbox(name, address), b"\r\n"].concat();
+    let reply_to: Vec<Vec<u8>> = authors.iter().filter_map(|one| one.mailbox()).collect();
+    if !is_account && !reply_to.is_empty() && count("Reply-To") == 0 {
+        written.extend_from_slice(b"Reply-To: ");
+        written.extend(reply_to.join(&b",\r\n "[..]));
+        written.extend_from_slice(b"\r\n");
+    }
+    Some(written)
+}
+
+/// Replaces the first From field with `from`. Also removes DKIM signatures, since they cover From.
+fn replace_author(fields: &[&[u8]], from: &[u8]) -> Vec<u8> {
+    let mut from = Some(from);
+    let mut written = Vec::new();
+    for field in fields {
+        if has_name(field, "From") {
+            written.extend_from_slice(from.take().unwrap_or_default());
+        } else if !has_name(field, "Sender") && !has_name(field, SIGNATURE) {
+            written.extend_from_slice(field);
+        }
+    }
+    written.extend_from_slice(from.unwrap_or_default());
+    written
+}
+
+/// Keeps the signature most useful for DMARC. Prefers the author's domain, then RSA, which every
+/// receiver verifies.
+fn keep_one_signature(fields: &mut Vec<&[u8]>) {
+    let from = fields.iter().find(|field| has_name(field, "From"));
+    let domain = from.and_then(|from| author::domains(value(from)).into_iter().flatten().next());
+    let domain = format!(".{}", domain.unwrap_or_default());
+    let rank = |field: &[u8]| {
+        let is_aligned = domain.ends_with(&format!(".{}", tag(field, "d")));
+        (!is_aligned, tag(field, "a") != "rsa-sha256")
+    };
+    let signatures = (0..fields.len()).filter(|n| has_name(fields[*n], SIGNATURE));
+    let best = signatures.min_by_key(|n| rank(fields[*n]));
+    let mut positions = 0..;
+    fields.retain(|field| positions.next() == best || !has_name(field, SIGNATURE));
+}
+
+/// The value of a signature's tag in lower case; empty if there is none.
+fn tag(field: &[u8], name: &str) -> String {
+    let text = String::from_utf8_lossy(value(field));
+    let mut tags = text.split(';').filter_map(|tag| tag.split_once('='));
+    let found = tags.find(|(key, _)| key.trim() == name);
+    found.map_or_else(String::new, |(_, value)| value.trim().to_ascii_lowercase())
+}
+
+/// Splits a header into fields, including continuation lines and line endings.
+fn fields(block: &[u8]) -> Vec<&[u8]> {
+    let continues = |byte: &u8, next: &u8| *byte != b'\n' || matches!(next, b' ' | b'\t');
+    block.chunk_by(continues).collect()
+}
+
+fn has_name(field: &[u8], name: &str) -> bool {
+    field_name(field).is_some_and(|found| found.eq_ignore_ascii_case(name.as_bytes()))
+}
+
+/// Returns the part of a field after the colon.
+fn value(field: &[u8]) -> &[u8] {
+    &field[memchr::memchr(b':', field).map_or(0, |colon| colon + 1)..]
+}

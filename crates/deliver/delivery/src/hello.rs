@@ -1,0 +1,73 @@
+//! Chooses the EHLO argument: the node's fully qualified name or, without one, its local address
+//! (RFC 5321 section 4.1.3).
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use message::{Domain, Host};
+use resource::{Catalog, ProcessName};
+use smtp::client::Config;
+use tokio::net::TcpStream;
+
+/// Placeholder for the local address, replaced once connected.
+const LOCAL_ADDRESS_PLACEHOLDER: Host = Host::Literal(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+
+/// Whether the missing-hostname warning has been logged.
+static WARNED: AtomicBool = AtomicBool::new(false);
+
+/// Returns the EHLO name for the current catalog.
+pub(crate) fn host(process: &ProcessName, catalog: Option<&Catalog>) -> Host {
+    let hostname = process.at_delivery(catalog);
+    let domain = Domain::parse(hostname.name).ok();
+    if let Some(domain) = domain.filter(|_| hostname.qualified) {
+        return Host::Domain(domain);
+    }
+    if !WARNED.swap(true, Ordering::Relaxed) {
+        tracing::warn!(
+            hostname = hostname.name,
+            "this relay has no name that other servers know, so EHLO says its address, for which some refuse mail; set --hostname, or \
+             hostname of the RelayCluster"
+        );
+    }
+    LOCAL_ADDRESS_PLACEHOLDER
+}
+
+/// Returns the session config with the placeholder replaced by the socket's local address.
+pub(crate) fn with_local_address(socket: &TcpStream, config: Arc<Config>) -> Arc<Config> {
+    if config.host != LOCAL_ADDRESS_PLACEHOLDER {
+        return config;
+    }
+    let own = socket.local_addr();
+    let own = own.map_or(Ipv4Addr::LOCALHOST.into(), |own| own.ip().to_canonical());
+    Arc::new(Config {
+        host: Host::Literal(own),
+        ..Config::clone(&config)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn unqualified_hostname_uses_address_literal() {
+        for (listen, literal) in [("127.0.0.1:0", "[127.0.0.1]"), ("[::1]:0", "[IPv6:::1]")] {
+            // A machine may have no IPv6.
+            let Ok(listener) = tokio::net::TcpListener::bind(listen).await else {
+                continue;
+            };
+            let address = listener.local_addr().unwrap();
+            let socket = TcpStream::connect(address).await.unwrap();
+            let ehlo_for = |name: &str| {
+                let config = Config::new(host(&ProcessName::explicit(name), None));
+                with_local_address(&socket, Arc::new(config))
+                    .host
+                    .to_string()
+            };
+            assert_eq!(ehlo_for("relay-7f9c4-x2k"), literal);
+            assert_eq!(ehlo_for("localhost"), literal);
+            assert_eq!(ehlo_for("mail.example.org"), "mail.example.org");
+        }
+    }
+}

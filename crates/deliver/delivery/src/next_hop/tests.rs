@@ -1,0 +1,142 @@
+//! Tests for a next hop's connections, backoffs and waiting items.
+
+mod outage;
+
+use proto::v1;
+
+use super::*;
+
+fn work(number: u32) -> DeliveryItem {
+    DeliveryItem {
+        item: lease::ItemId {
+            message: message::Ulid::from_bytes([1; 16]),
+            number,
+        },
+        shard: 0,
+        handout: Box::default(),
+        final_results: Vec::new(),
+        final_recipients: Vec::new(),
+        merged: Vec::new(),
+        redirect: None,
+        unlisted: Default::default(),
+        lost_connections: 0,
+        null_sender_refused_by: None,
+        signature: Arc::default(),
+    }
+}
+
+/// Connections that are still dialing must not count each other as working.
+#[test]
+fn unreachable_host_backs_off_after_first_failures() {
+    let now = Instant::now();
+    let next_hop = NextHopQueue::new(
+        // Configured hosts start with their full connection limit.
+        RouteKey::Fixed(Vec::new()),
+        20,
+        Arc::default(),
+        Arc::default(),
+        now,
+    );
+    for number in 0..20 {
+        let enqueued = next_hop.enqueue(work(number), now);
+        assert!(matches!(enqueued, Enqueued::Connect));
+    }
+    let fail = |_| match next_hop.record_connect_failure(false, now) {
+        true => None,
+        false => next_hop.record_failure(PauseCause::Unreachable, "gone", now, 0),
+    };
+    let pauses: Vec<_> = (0..20).map(fail).collect();
+    let dead = pauses.iter().position(Option::is_some);
+    assert_eq!(dead, Some(4), "{pauses:?}");
+    assert_eq!(pauses.iter().flatten().count(), 1, "{pauses:?}");
+    // An established connection can serve the other items, as can a dialing one if the host was
+    // reached.
+    assert!(next_hop.record_connect_failure(true, now));
+    next_hop.set_established(true, now);
+    assert!(next_hop.record_connect_failure(false, now));
+}
+
+#[test]
+fn single_connection_tests_the_login() {
+    let now = Instant::now();
+    let host = resource::SmartHost {
+        target: resource::Target {
+            host: resource::Host::Name("smtp.test".into()),
+            port: 587,
+            tls: resource::TlsPolicy::Required,
+            lmtp: false,
+            ca: None,
+        },
+        login: Some(resource::SmartHostLogin {
+            credential: "shop/ses".into(),
+            username: None,
+            oauth: None,
+            by_certificate: false,
+            mechanism: None,
+        }),
+        sender: None,
+        limits: resource::SmartHostLimits {
+            connections: Some(3),
+            ..Default::default()
+        },
+        rewrites: Default::default(),
+        single_signature: false,
+        recipient_domains: Default::default(),
+        owner: None,
+    };
+    let next_hop = NextHopQueue::new(
+        RouteKey::SmartHosts(vec![host]),
+        20,
+        Arc::default(),
+        Arc::default(),
+        now,
+    );
+    let connects = |number| {
+        let enqueued = next_hop.enqueue(work(number), now);
+        matches!(enqueued, Enqueued::Connect)
+    };
+    assert!(!(0..10).any(connects), "the allocator has not answered");
+    let share = v1::SiteShare {
+        site: next_hop.demand(now).unwrap().site,
+        connections: 3,
+        ..Default::default()
+    };
+    next_hop.apply(share, now, now);
+    assert_eq!(next_hop.wake_connections(now), 1);
+    // The configured limit of three includes the first connection.
+    assert_eq!(next_hop.set_established(true, now), 2);
+    assert!(!connects(10));
+    next_hop.track_unattempted(&work(11));
+    assert_eq!(next_hop.take_unattempted(5).len(), 1);
+    next_hop.reset_backoff();
+    next_hop.connection_ended(false, now);
+    assert!(!next_hop.claim(now), "others stand, and may be out of date");
+}
+
+#[test]
+fn manual_retry_ends_backoff_unless_host_requested_it() {
+    for (why, stays) in [
+        (PauseCause::Unreachable, false),
+        (PauseCause::Refused, false),
+        (PauseCause::Asked, true),
+    ] {
+        let now = Instant::now();
+        let next_hop = NextHopQueue::new(
+            RouteKey::Mx("d.test".into()),
+            20,
+            Arc::default(),
+            Arc::default(),
+            now,
+        );
+        let mut failures = (0..20).map(|_| next_hop.record_failure(why, "gone", now, 0));
+        let pause = failures
+            .find_map(|pause| pause)
+            .expect("it is dead by then");
+        assert_eq!(
+            next_hop.try_now(now),
+            stays.then_some(pause.clone()),
+            "{why:?}"
+        );
+        assert_eq!(next_hop.try_now(now + pause.duration), None);
+    }
+}

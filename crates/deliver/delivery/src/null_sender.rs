@@ -1,0 +1,95 @@
+//! Handles smart hosts that reject `MAIL FROM:<>` by resending the bounce from the address in its
+//! From field.
+//!
+//! The queue still has the null return path, so it never generates a DSN for such a message.
+
+use message::author::Authors;
+use message::header::field_name;
+use message::{Envelope, Mailbox, Notify, Reply};
+use proto::v1;
+use resource::Catalog;
+use smtp::client::{Outcome, RecipientOutcome, Stage};
+
+/// Phrases that mark a rejection after MAIL as being about the sender. Exchange Online replies
+/// `SendAsDenied` or `send as this sender` after the content.
+const SENDER_WORDS: [&str; 8] = [
+    "sender",
+    "sendas",
+    "send as",
+    "mail from",
+    "from address",
+    "return path",
+    "return-path",
+    "<>",
+];
+
+/// Returns the address that may replace the null sender. An unauthenticated client never chooses
+/// it, because the provider would send as that address on our account and return mail to it.
+pub(crate) fn substitute(
+    catalog: &Catalog,
+    message: &v1::HandoutMessage,
+    header: &[u8],
+) -> Option<Mailbox> {
+    let [author] = <[Mailbox; 1]>::try_from(Authors::from_header(header).ok()?.from).ok()?;
+    let is_tenants = catalog.owner_of(author.destination().as_str()) == Some(&*message.tenant);
+    (message.is_report || message.has_principal && is_tenants).then_some(author)
+}
+
+/// Returns whether the host permanently rejected the whole transaction, possibly because of the
+/// sender.
+pub(crate) fn is_refused(outcome: &Outcome) -> bool {
+    let names_sender = |reply: &Reply| {
+        let text = reply.text.to_ascii_lowercase();
+        // RFC 3463 X.1.7 and X.1.8: bad sender address.
+        reply
+            .enhanced
+            .is_some_and(|code| matches!((code.subject, code.detail), (1, 7 | 8)))
+            || SENDER_WORDS.iter().any(|words| text.contains(words))
+    };
+    let refuses = |one: &RecipientOutcome| {
+        one.reply.as_ref().is_some_and(|reply| {
+            let wants_login = matches!(reply.code, 530 | 535);
+            reply.is_permanent()
+                && !wants_login
+                && (one.stage == Stage::Mail || names_sender(reply))
+        })
+    };
+    outcome.recipients.iter().all(refuses)
+}
+
+/// Emulates the null sender's effect. Sets `NOTIFY=NEVER`, and returns an Auto-Submitted field to
+/// suppress auto-replies unless the header has one.
+pub(crate) fn prevent_replies(envelope: &mut Envelope, header: &[u8]) -> &'static str {
+    for position in 0..envelope.recipients.len() {
+        let never = Notify::default();
+        envelope.recipient_dsn.entry(position).or_default().notify = Some(never);
+    }
+    let mut names = header.split(|byte| *byte == b'\n').filter_map(field_name);
+    if names.any(|name| name.eq_ignore_ascii_case(b"Auto-Submitted")) {
+        ""
+    } else {
+        "Auto-Submitted: auto-generated\r\n"
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use message::ReversePath;
+
+    use super::*;
+
+    #[test]
+    fn neither_bounces_nor_automatic_replies_are_invited() {
+        let mut envelope = Envelope::new(ReversePath::Null);
+        envelope
+            .recipients
+            .push(Mailbox::parse("a@d.test", false).unwrap());
+        let field = prevent_replies(&mut envelope, b"Subject: x\r\n");
+        assert_eq!(field, "Auto-Submitted: auto-generated\r\n");
+        assert_eq!(envelope.recipient_dsn[&0].notify, Notify::parse("NEVER"));
+        assert_eq!(
+            prevent_replies(&mut envelope, b"auto-submitted: auto-replied\r\n"),
+            ""
+        );
+    }
+}

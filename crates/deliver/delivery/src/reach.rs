@@ -1,0 +1,148 @@
+//! Delivery restrictions for test relays (`spec.delivery` of the RelayCluster): deliver only to
+//! some addresses, or redirect everything, so that real customers get no mail.
+
+use std::collections::HashSet;
+
+use message::Mailbox;
+use proto::v1;
+use resource::{CAUGHT_TENANT_PREFIX, Catalog, RecipientDisposition, Target};
+
+use crate::attempt::{AttemptInfo, DeliveryItem, TEXT_BYTES_MAX};
+use crate::route::Hop;
+
+/// The address that replaces some recipients in an attempt.
+#[derive(Debug)]
+pub(crate) struct Redirect {
+    to: String,
+    /// The numbers of the recipients that it replaces.
+    recipients: HashSet<u32>,
+}
+
+/// Adds the real recipient to the results of redirected ones, for the history and for bounces.
+pub(crate) fn annotate(
+    redirect: Option<&Redirect>,
+    mut results: Vec<v1::RecipientResult>,
+) -> Vec<v1::RecipientResult> {
+    for result in &mut results {
+        let redirect = redirect.filter(|it| it.recipients.contains(&result.recipient));
+        let to = redirect.map(|it| it.to.as_str());
+        events::note_redirect(&mut result.text, to, TEXT_BYTES_MAX);
+    }
+    results
+}
+
+/// Where an item goes after delivery restrictions are applied.
+#[derive(Debug, PartialEq)]
+pub(crate) enum RestrictedRoute {
+    /// The remaining recipients go to the item's destination.
+    Destination,
+    /// The recipients are replaced by a redirect address in this domain.
+    Redirected(String),
+    /// The remaining recipients go to this inbox server.
+    Inbox(Target),
+    /// No recipient may be delivered to. Holds the results.
+    Nobody(Vec<v1::RecipientResult>),
+}
+
+fn reach(catalog: &Catalog, recipient: &v1::HandoutRecipient) -> RecipientDisposition {
+    match Mailbox::parse(&recipient.address, true) {
+        Ok(address) => catalog.recipient_disposition(&address),
+        // An invalid address cannot be sent to. The error is reported when the transaction is
+        // built.
+        Err(_) => RecipientDisposition::Open,
+    }
+}
+
+/// Whether the hop is the server of `delivery.catch`.
+pub(crate) fn is_inbox(catalog: &Catalog, hop: &Hop) -> bool {
+    !hop.smart_host && catalog.inbox().is_some_and(|inbox| hop.is_at(inbox))
+}
+
+/// Returns the header field to prepend for this hop, which is empty except for the inbox.
+///
+/// Returns `None` if the item must not be sent there, because it was routed before `delivery.catch`
+/// changed.
+pub(crate) fn first_field(catalog: &Catalog, hop: &Hop, work: &DeliveryItem) -> Option<Vec<u8>> {
+    if is_inbox(catalog, hop) {
+        return Some(format!("{CAUGHT_TENANT_PREFIX}{}\r\n", work.tenant()).into_bytes());
+    }
+    let mut recipients = work.handout.recipients.iter();
+    let is_caught = catalog.inbox().is_some()
+        && recipients.any(|one| reach(catalog, one) == RecipientDisposition::Caught);
+    (!is_caught).then(Vec::new)
+}
+
+/// Applies the delivery restrictions to an item, removing or redirecting recipients.
+pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> RestrictedRoute {
+    let recipients = &work.handout.recipients;
+    let each: Vec<(u32, RecipientDisposition)> = recipients
+        .iter()
+        .map(|one| (one.recipient, reach(catalog, one)))
+        .collect();
+    if each
+        .iter()
+        .all(|(_, reach)| *reach == RecipientDisposition::Open)
+    {
+        return RestrictedRoute::Destination;
+    }
+    // An attempt has one next hop, so allowed and redirected recipients take turns: neither group
+    // waits until the other is delivered.
+    let any_allowed = each
+        .iter()
+        .any(|(_, reach)| *reach == RecipientDisposition::Open);
+    let is_odd_turn = work.handout.attempts.wrapping_add(work.handout.unreached) % 2 == 1;
+    let redirect = each.iter().find_map(|(_, reach)| match reach {
+        RecipientDisposition::Redirected(to) if is_odd_turn || !any_allowed => Some(to.to_string()),
+        _ => None,
+    });
+    let inbox = catalog.inbox().filter(|_| is_odd_turn || !any_allowed);
+    let goes = |reach: &RecipientDisposition| match reach {
+        RecipientDisposition::Open => redirect.is_none() && inbox.is_none(),
+        RecipientDisposition::Caught => inbox.is_some(),
+        RecipientDisposition::Redirected(_) => redirect.is_some(),
+        RecipientDisposition::Bounce => false,
+    };
+    let open: HashSet<u32> = each
+        .iter()
+        .filter(|(_, one)| goes(one))
+        .map(|(n, _)| *n)
+        .collect();
+    let text = "allowed and redirected recipients take turns; this one waits for the next attempt";
+    let mut results = work.results_for_all(&AttemptInfo::default().deferred("4.3.0", text));
+    for result in &mut results {
+        let closed = |(number, reach): &(u32, RecipientDisposition)| {
+            *number == result.recipient && *reach == RecipientDisposition::Bounce
+        };
+        if each.iter().any(closed) {
+            result.set_verdict(v1::Verdict::Failed);
+            // RFC 3463 X.7.1: delivery not authorized.
+            result.enhanced = "5.7.1".into();
+            result.text = "this relay delivers only to the addresses in `delivery.onlyTo` of its RelayCluster".into();
+        }
+    }
+    if open.is_empty() {
+        return RestrictedRoute::Nobody(results);
+    }
+    work.retain_pending(&open, &results);
+    if let Some(inbox) = inbox {
+        return RestrictedRoute::Inbox(inbox.clone());
+    }
+    let Some(to) = redirect else {
+        return RestrictedRoute::Destination;
+    };
+    for recipient in &mut work.handout.recipients {
+        recipient.address.clone_from(&to);
+    }
+    // The address gets one copy, whatever the number of recipients that it replaces.
+    let mut numbers = work.handout.recipients.iter().map(|one| one.recipient);
+    let first: HashSet<u32> = numbers.next().into_iter().collect();
+    work.merged = numbers.collect();
+    work.retain_pending(&first, &results);
+    let (_, domain) = to.rsplit_once('@').unwrap_or_default();
+    let domain = domain.to_owned();
+    work.redirect = Some(Redirect {
+        to,
+        recipients: open,
+    });
+    RestrictedRoute::Redirected(domain)
+}

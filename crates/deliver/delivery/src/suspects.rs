@@ -1,0 +1,237 @@
+//! Identifies a message that crashes this node.
+//!
+//! A crash costs every leased item an attempt, so that count does not identify the cause. Items
+//! that have lost an attempt are therefore parsed one at a time, while a marker file names the
+//! current message. If the next process finds the file, it asks the queue to hold that message.
+
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+use std::{fs, io};
+
+use message::Ulid;
+
+use crate::attempt::DeliveryItem;
+use crate::mutex::lock;
+
+const MARKER_FILE: &str = "suspect";
+/// From this many lost attempts on, a suspect is also watched during its SMTP transaction. That
+/// takes far longer than parsing, so an unrelated crash is more likely to coincide with it.
+const LOST_FOR_TRANSACTION: u32 = 2;
+
+pub(crate) struct Suspects {
+    path: PathBuf,
+    /// Identifies this boot and directory. A power loss can bring back a file that was removed.
+    instance_id: String,
+    /// Held while a suspect is parsed, and never while it waits for the network.
+    parse_lock: tokio::sync::Mutex<()>,
+    activity: Mutex<Activity>,
+}
+
+/// An item's message, and how many consecutive attempts the item has lost.
+#[derive(Clone, Copy)]
+pub(crate) struct Suspect {
+    message: Ulid,
+    lost_attempts: u32,
+}
+
+impl From<&DeliveryItem> for Suspect {
+    fn from(work: &DeliveryItem) -> Suspect {
+        Suspect {
+            message: work.item.message,
+            lost_attempts: work.handout.lost_attempts,
+        }
+    }
+}
+
+#[derive(Default)]
+struct Activity {
+    parsing: Option<Ulid>,
+    sending: Vec<Ulid>,
+    is_stopping: bool,
+}
+
+impl Activity {
+    /// Returns the message that a crash would be blamed on. If several are in transactions, none is
+    /// blamed.
+    fn blamed(&self) -> Option<Ulid> {
+        let first = self.sending.first().copied();
+        let only = first.filter(|first| self.sending.iter().all(|other| other == first));
+        self.parsing.or(only).filter(|_| !self.is_stopping)
+    }
+}
+
+/// Marks a suspect as being parsed until it is dropped.
+struct ParsingGuard<'a>(&'a Suspects);
+
+impl Drop for ParsingGuard<'_> {
+    fn drop(&mut self) {
+        self.0.update(|activity| activity.parsing = None);
+    }
+}
+
+/// Marks a suspect as being in a transaction until it is dropped.
+pub(crate) struct SendingGuard(Arc<Suspects>, Ulid);
+
+impl Drop for SendingGuard {
+    fn drop(&mut self) {
+        self.0.update(|activity| {
+            if let Some(at) = activity.sending.iter().position(|id| *id == self.1) {
+                activity.sending.swap_remove(at);
+            }
+        });
+    }
+}
+
+impl Suspects {
+    /// Opens the crash tracker. Also returns the message that the previous process crashed on, if
+    /// known.
+    pub(crate) fn open(directory: &Path, instance_id: &str) -> (Arc<Suspects>, Option<Ulid>) {
+        let suspects = Suspects {
+            path: directory.join(MARKER_FILE),
+            instance_id: instance_id.to_owned(),
+            parse_lock: tokio::sync::Mutex::new(()),
+            activity: Mutex::default(),
+        };
+        let text = fs::read_to_string(&suspects.path).unwrap_or_default();
+        suspects.write(None);
+        let named = text.split_once('\n').filter(|(of, _)| *of == instance_id);
+        let crashed_on = named.and_then(|(_, id)| id.parse().ok());
+        (Arc::new(suspects), crashed_on)
+    }
+
+    /// Runs a step that parses a message. A suspect holds the lock only during each poll, so a slow
+    /// fetch neither delays other suspects nor is blamed for a crash.
+    pub(crate) async fn parse<T>(&self, suspect: Suspect, step: impl Future<Output = T>) -> T {
+        if suspect.lost_attempts == 0 {
+            return step.await;
+        }
+        let mut step = pin!(step);
+        loop {
+            {
+                let _turn = self.parse_lock.lock().await;
+                self.update(|activity| activity.parsing = Some(suspect.message));
+                let _parsing = ParsingGuard(self);
+                if let Poll::Ready(output) = futures::poll!(step.as_mut()) {
+                    return output;
+                }
+            }
+            // The step has registered the waker.
+            futures::pending!();
+        }
+    }
+
+    /// Marks a suspect as being in a transaction. Keep the returned guard until the transaction
+    /// ends.
+    pub(crate) fn begin_sending(self: &Arc<Self>, suspect: Suspect) -> Option<SendingGuard> {
+        if suspect.lost_attempts < LOST_FOR_TRANSACTION {
+            return None;
+        }
+        self.update(|activity| activity.sending.push(suspect.message));
+        Some(SendingGuard(self.clone(), suspect.message))
+    }
+
+    /// Stops blaming messages, because the node may be killed while it drains.
+    pub(crate) fn stop(&self) {
+        self.update(|activity| activity.is_stopping = true);
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Activity)) {
+        let mut activity = lock(&self.activity);
+        let before = activity.blamed();
+        change(&mut activity);
+        let after = activity.blamed();
+        if after != before {
+            self.write(after);
+        }
+    }
+
+    fn write(&self, blamed: Option<Ulid>) {
+        let result = match blamed {
+            Some(message) => fs::write(&self.path, format!("{}\n{message}", self.instance_id)),
+            None => fs::remove_file(&self.path),
+        };
+        if let Err(error) = result
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            let path = self.path.display();
+            tracing::warn!(%path, %error, "cannot update the crash marker; check the disk");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    fn suspect(number: u128, lost_attempts: u32) -> Suspect {
+        Suspect {
+            message: Ulid::from_parts(1, number),
+            lost_attempts,
+        }
+    }
+
+    /// The number of the message that a restart would blame now.
+    fn blamed(directory: &Path, instance_id: &str) -> Option<u128> {
+        let copy = tempfile::tempdir().unwrap();
+        fs::copy(directory.join(MARKER_FILE), copy.path().join(MARKER_FILE)).ok()?;
+        let found = Suspects::open(copy.path(), instance_id).1;
+        assert_eq!(
+            Suspects::open(copy.path(), instance_id).1,
+            None,
+            "only once"
+        );
+        (1..10).find(|number| found == Some(suspect(*number, 0).message))
+    }
+
+    #[tokio::test]
+    async fn a_crash_is_blamed_on_the_suspect_that_is_being_parsed() {
+        let directory = tempfile::tempdir().unwrap();
+        let (suspects, _) = Suspects::open(directory.path(), "boot");
+        for (lost_attempts, instance_id, wanted) in [
+            (0, "boot", None),
+            (1, "boot", Some(1)),
+            (1, "another boot", None),
+        ] {
+            let step = async { blamed(directory.path(), instance_id) };
+            let found = suspects.parse(suspect(1, lost_attempts), step).await;
+            assert_eq!(found, wanted);
+            assert_eq!(blamed(directory.path(), "boot"), None);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_suspect_that_waits_is_not_blamed_and_delays_nobody() {
+        let directory = tempfile::tempdir().unwrap();
+        let (suspects, _) = Suspects::open(directory.path(), "boot");
+        let found = || blamed(directory.path(), "boot");
+        let (answer, fetch) = tokio::sync::oneshot::channel::<()>();
+        let mut slow = pin!(suspects.parse(suspect(1, 1), fetch.map(|_| found())));
+        assert!(futures::poll!(slow.as_mut()).is_pending());
+        assert_eq!(found(), None);
+
+        let other = suspects.parse(suspect(2, 1), async { found() });
+        assert_eq!(other.now_or_never(), Some(Some(2)));
+        answer.send(()).unwrap();
+        assert_eq!(slow.await, Some(1));
+    }
+
+    #[test]
+    fn a_transaction_is_blamed_only_if_it_is_alone_and_the_node_is_not_stopping() {
+        let directory = tempfile::tempdir().unwrap();
+        let (suspects, _) = Suspects::open(directory.path(), "boot");
+        let found = || blamed(directory.path(), "boot");
+        assert!(suspects.begin_sending(suspect(1, 1)).is_none());
+        let first = suspects.begin_sending(suspect(2, 2));
+        assert_eq!(found(), Some(2));
+        let _second = suspects.begin_sending(suspect(3, 2));
+        assert_eq!(found(), None);
+        drop(first);
+        assert_eq!(found(), Some(3));
+        suspects.stop();
+        assert_eq!(found(), None);
+    }
+}

@@ -1,0 +1,29 @@
+//! Tests that addresses in next hops' replies are redacted from the log.
+
+use message::AddressDetail;
+
+use crate::support::TestEnv;
+use crate::support::log::LogCapture;
+use crate::support::remote::{Action, say};
+
+/// Redaction must cover the warning as well as the per-recipient result line.
+#[tokio::test]
+async fn addresses_are_redacted_from_all_log_lines() {
+    let mut world = TestEnv::new().await;
+    let (lines, _log) = LogCapture::begin();
+    let refuse = |verb: &str, _: usize| match verb {
+        "RCPT" => say("554 5.7.1 <bob@d.test>: your IP is blocked, write to bob yourself"),
+        _ => Action::Normal,
+    };
+    world.domain("d.test", refuse).await;
+    let mut config = world.config();
+    config.log_addresses = Some(AddressDetail::None);
+    let node = world.node(config).await;
+    let id = world.queue.append("d.test", &["bob"], "x\r\n");
+    world.queue.results(id, 0).await;
+    node.shut_down().await;
+    let log = lines.text();
+    let redacted = "<*>: your IP is blocked, write to * yourself";
+    assert_eq!(log.matches(redacted).count(), 2, "{log}");
+    assert!(!log.contains("bob"), "{log}");
+}

@@ -1,0 +1,304 @@
+//! Tests next hops that reject this relay's setup rather than the message: what is deferred, and
+//! who is affected by the backoff.
+
+use std::time::Duration;
+
+use message::Ulid;
+use proto::v1::{RecipientResult, Verdict};
+
+use crate::support::remote::{Action, Remote, say};
+use crate::support::{TestEnv, eventually};
+
+/// Routes `d.test` to a configured target.
+const DECLARED: &str = "\
+apiVersion: postroad.dev/v1alpha1
+kind: RelayDomain
+metadata: {name: declared}
+spec: {domain: d.test, inbound: {targets: [{host: next.test, port: PORT}]}}
+";
+
+async fn declared() -> TestEnv {
+    let mut world = TestEnv::new().await;
+    let declared = DECLARED.replace("PORT", &world.port.to_string());
+    world.catalog = resource::load_dir(vec![("t.yaml".into(), declared)]).unwrap();
+    world
+}
+
+fn append_for_tenant(world: &TestEnv, domain: &str, tenant: &str) -> Ulid {
+    let change = |handout: &mut proto::v1::Handout| {
+        handout.message.as_mut().unwrap().tenant = tenant.into();
+    };
+    world.queue.append_with(domain, &["a"], "x\r\n", change)
+}
+
+fn summarize(result: &RecipientResult) -> (Verdict, u32, &str) {
+    (result.verdict(), result.code, &result.enhanced)
+}
+
+#[tokio::test]
+async fn setup_rejection_by_configured_target_defers() {
+    // The command, the reply and the expected result.
+    let table = [
+        (
+            "MAIL",
+            "530 5.7.0 Authentication required",
+            (Verdict::Deferred, 530, "4.7.0"),
+        ),
+        (
+            "MAIL",
+            "530 5.7.0 Must issue a STARTTLS command first",
+            (Verdict::Deferred, 530, "4.7.0"),
+        ),
+        (
+            "RCPT",
+            "554 5.7.1 <a@d.test>: Relay access denied",
+            (Verdict::Deferred, 554, "4.7.1"),
+        ),
+        (
+            "RCPT",
+            "504 5.5.2 <relay>: Helo command rejected",
+            (Verdict::Deferred, 504, "4.5.2"),
+        ),
+        (
+            "CONNECT",
+            "554 5.7.1 your IP is blocked",
+            (Verdict::Deferred, 554, "4.7.1"),
+        ),
+        ("RCPT", "550 5.1.1 nobody", (Verdict::Failed, 550, "5.1.1")),
+        ("DOT", "554 5.7.1 spam", (Verdict::Failed, 554, "5.7.1")),
+    ];
+    for (verb, line, expected) in table {
+        let mut world = declared().await;
+        let script = move |at: &str, _: usize| match at == verb {
+            true => say(line),
+            false => Action::Normal,
+        };
+        world.remote("next.test", script).await;
+        let node = world.node(world.config()).await;
+        let id = world.queue.append("d.test", &["a"], "x\r\n");
+        let results = world.queue.results(id, 0).await;
+        assert_eq!(summarize(&results[0]), expected, "{line}: {results:?}");
+        // The reply is kept verbatim.
+        assert!(line.ends_with(&results[0].text), "{line}: {results:?}");
+        node.shut_down().await;
+    }
+}
+
+#[tokio::test]
+async fn backoff_starts_when_all_tenants_are_rejected() {
+    let mut world = declared().await;
+    let script = |verb: &str, nth: usize| match (verb, nth) {
+        ("MAIL", 1..) => say("535 5.7.8 wrong password"),
+        _ => Action::Normal,
+    };
+    let remote = world.remote("next.test", script).await;
+    let node = world.node(world.config()).await;
+    let busy = || world.queue.state.lock().unwrap().busy.len();
+    world
+        .queue
+        .results(append_for_tenant(&world, "d.test", "two"), 0)
+        .await;
+    // One tenant's rejections, however many, cause no backoff for others.
+    for _ in 0..7 {
+        let id = append_for_tenant(&world, "d.test", "one");
+        let results = world.queue.results(id, 0).await;
+        assert_eq!(summarize(&results[0]), (Verdict::Deferred, 535, "4.7.8"));
+    }
+    assert_eq!((remote.count("MAIL"), busy()), (8, 0));
+    let id = append_for_tenant(&world, "d.test", "two");
+    world.queue.results(id, 0).await;
+    eventually("held back", || (busy() > 0).then_some(())).await;
+    let id = append_for_tenant(&world, "d.test", "four");
+    eventually("handed back", || {
+        let state = world.queue.state.lock().unwrap();
+        state.released.contains(&id).then_some(())
+    })
+    .await;
+    assert_eq!(remote.count("MAIL"), 9);
+    node.shut_down().await;
+}
+
+/// Waiting items must not inherit another item's result, which may contain another tenant's
+/// address.
+#[tokio::test]
+async fn waiting_items_do_not_inherit_other_results() {
+    // The reply to MAIL, and how many items get it before the backoff starts.
+    for (line, refused) in [
+        ("421 4.3.0 <sender@example.com> cannot be looked up", 1),
+        ("554 5.7.1 your IP is blocked", 3),
+    ] {
+        let mut world = TestEnv::new().await;
+        let script = move |verb: &str, _: usize| match verb {
+            "MAIL" => say(line),
+            _ => Action::Normal,
+        };
+        world.domain("d.test", script).await;
+        let mut config = world.config();
+        if let Some(settings) = &mut config.settings {
+            settings.connections_per_site = 1;
+        }
+        let tenants = ["one", "two", "three", "four", "five", "six"];
+        let ids = tenants.map(|tenant| append_for_tenant(&world, "d.test", tenant));
+        let node = world.node(config).await;
+        eventually("settled or handed back", || {
+            let state = world.queue.state.lock().unwrap();
+            let done = state.settled.len() + state.released.len();
+            (done >= ids.len()).then_some(())
+        })
+        .await;
+        node.shut_down().await;
+        let state = world.queue.state.lock().unwrap();
+        let (settled, back) = ids.split_at(refused);
+        assert_eq!(state.settled.len(), settled.len(), "{line}");
+        let is_back = |id| state.released.contains(id);
+        assert!(back.iter().all(is_back), "{line}");
+    }
+}
+
+#[tokio::test]
+async fn message_verdict_resets_setup_rejection_count() {
+    let mut world = declared().await;
+    let script = |verb: &str, nth: usize| match (verb, nth) {
+        ("MAIL", 2) => say("550 5.7.1 not this sender"),
+        ("MAIL", _) => say("530 5.7.0 Authentication required"),
+        _ => Action::Normal,
+    };
+    let remote = world.remote("next.test", script).await;
+    let node = world.node(world.config()).await;
+    for tenant in ["one", "two", "three", "four", "five"] {
+        let id = append_for_tenant(&world, "d.test", tenant);
+        world.queue.results(id, 0).await;
+    }
+    assert_eq!(remote.count("MAIL"), 5);
+    assert!(world.queue.state.lock().unwrap().busy.is_empty());
+    node.shut_down().await;
+}
+
+#[tokio::test]
+async fn a_host_that_allows_few_connections_gets_all_mail_over_them() {
+    for full_at_mail in [false, true] {
+        few_connections(full_at_mail).await;
+    }
+}
+
+async fn few_connections(full_at_mail: bool) {
+    const MESSAGES: usize = 100;
+    let mut world = TestEnv::new().await;
+    let slow = |verb: &str, _: usize| match verb {
+        "DOT" => Action::Late(Duration::from_millis(10)),
+        _ => Action::Normal,
+    };
+    let remote = world.domain("d.test", slow).await;
+    {
+        let mut seen = remote.seen.lock().unwrap();
+        (seen.open_allowed, seen.full_at_mail) = (Some(2), full_at_mail);
+    }
+    let append = |_| world.queue.append("d.test", &["a"], "x\r\n");
+    let ids: Vec<_> = (0..MESSAGES).map(append).collect();
+    let node = world.node(world.config()).await;
+    for id in ids {
+        let results = world.queue.results(id, 0).await;
+        assert_eq!(summarize(&results[0]).0, Verdict::Delivered, "{results:?}");
+    }
+    assert_eq!(remote.taken().len(), MESSAGES);
+    let refused = remote.seen.lock().unwrap().rejected_connections;
+    assert!((1..30).contains(&refused), "{refused} connections too many");
+    assert!(world.queue.state.lock().unwrap().busy.is_empty());
+    node.shut_down().await;
+}
+
+#[tokio::test]
+async fn deferral_applies_to_all_addresses_of_a_host() {
+    let mut world = TestEnv::new().await;
+    let mut cases = Vec::new();
+    for (number, (verb, line, asked)) in [
+        ("CONNECT", "421 4.7.0 too many connections", 1),
+        ("CONNECT", "450 busy", 1),
+        ("EHLO", "451 4.3.2 busy", 1),
+        ("MAIL", "421 4.3.2 closing", 1),
+        // A 5xx may be address-specific: large receivers reject addresses without reverse DNS.
+        ("CONNECT", "554 5.7.1 no", 2),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let domain = format!("d{number}.test");
+        let host = format!("mx.{domain}");
+        world.mx(&domain, &[(1, &host)]);
+        let script = move |at: &str, _: usize| match at == verb {
+            true => say(line),
+            false => Action::Normal,
+        };
+        let both = [
+            world.remote(&host, script).await,
+            world.remote(&host, script).await,
+        ];
+        let ips = both.iter().map(|remote| remote.address.ip()).collect();
+        let found = dns::AddressAnswer::Found(ips);
+        world.dns.set_addresses(&host, found);
+        cases.push((
+            line,
+            asked,
+            world.queue.append(&domain, &["a"], "x\r\n"),
+            both,
+        ));
+    }
+    let node = world.node(world.config()).await;
+    for (line, asked, id, both) in cases {
+        let results = world.queue.results(id, 0).await;
+        assert_eq!(summarize(&results[0]).0, Verdict::Deferred, "{line}");
+        let connections = both.iter().map(|remote| remote.count("CONNECT"));
+        assert_eq!(connections.sum::<usize>(), asked, "{line}");
+    }
+    node.shut_down().await;
+}
+
+#[tokio::test]
+async fn ipv6_rejection_falls_back_to_ipv4() {
+    const REPLIES: [(&str, Verdict); 3] = [
+        (
+            "550 5.7.25 the sending address has no PTR record",
+            Verdict::Delivered,
+        ),
+        ("550 5.7.1 spam", Verdict::Failed),
+        ("451 4.7.1 greylisted", Verdict::Deferred),
+    ];
+    let mut world = TestEnv::new().await;
+    let six = std::net::SocketAddr::new(std::net::Ipv6Addr::LOCALHOST.into(), world.port);
+    if tokio::net::TcpListener::bind(six).await.is_err() {
+        // This machine has no IPv6.
+        return;
+    }
+    let script = |verb: &str, nth: usize| match verb {
+        "DOT" => say(REPLIES[nth].0),
+        // These follow the single recipients of the cases above.
+        "RCPT" if nth == REPLIES.len() => say("550 5.1.1 nobody"),
+        "RCPT" if nth > REPLIES.len() => say(REPLIES[0].0),
+        _ => Action::Normal,
+    };
+    let remote = Remote::start(six, script).await;
+    let node = world.node(world.config()).await;
+    for (number, (line, verdict)) in REPLIES.into_iter().enumerate() {
+        let domain = format!("d{number}.test");
+        let four = world.domain(&domain, |_, _| Action::Normal).await;
+        let found = dns::AddressAnswer::Found(vec![six.ip(), four.address.ip()]);
+        world.dns.set_addresses(&format!("mx.{domain}"), found);
+        let id = world.queue.append(&domain, &["a"], "x\r\n");
+        let results = world.queue.results(id, 0).await;
+        assert_eq!(results[0].verdict(), verdict, "{line}: {results:?}");
+        assert_eq!(remote.count("DOT"), number + 1, "{line}");
+    }
+    // One recipient is unknown. The other is rejected only because of the sending address.
+    let four = world.domain("each.test", |_, _| Action::Normal).await;
+    let found = dns::AddressAnswer::Found(vec![six.ip(), four.address.ip()]);
+    world.dns.set_addresses("mx.each.test", found);
+    let id = world.queue.append("each.test", &["nobody", "b"], "x\r\n");
+    let results = world.queue.results(id, 0).await;
+    let verdicts = [Verdict::Failed, Verdict::Delivered];
+    assert_eq!(
+        [0, 1].map(|n| results[n].verdict()),
+        verdicts,
+        "{results:?}"
+    );
+    node.shut_down().await;
+}

@@ -1,0 +1,392 @@
+//! A fake queue node with one shard. It leases a test's messages while it has credit, answers
+//! keepalives unless muted, and records settles.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use fake_queue::{Reaction, ResponseStream, settle_answer};
+use message::{Digest, Ulid};
+use proto::ulid;
+use proto::v1::lease_event::What;
+use proto::v1::lease_request::What as Asked;
+use proto::v1::*;
+use rpc::NodeTls;
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Status, Streaming};
+
+use super::eventually;
+
+#[derive(Default)]
+pub struct FakeQueueState {
+    waiting: VecDeque<Handout>,
+    /// The latest handout and lease token of each message.
+    pub leased: HashMap<Ulid, (Handout, u64)>,
+    pub settled: Vec<SettleRequest>,
+    pub released: Vec<Ulid>,
+    pub opens: Vec<OpenSession>,
+    pub reattached: Vec<Reattach>,
+    pub busy: Vec<DestinationBusy>,
+    pub windows: Vec<DestinationWindow>,
+    bodies: HashMap<Ulid, Bytes>,
+    pub fetches: usize,
+    /// The number of coming fetches that find no body.
+    pub failing_fetches: usize,
+    /// Recipients reserved today, by account.
+    reserved: HashMap<String, u32>,
+    /// Stored records with their value and expiry time. They never actually expire.
+    pub records: HashMap<Bytes, (Bytes, u64)>,
+    pub record_reads: usize,
+    pub refuses_records: bool,
+    pub credit: i64,
+    session: u64,
+    token: u64,
+    /// The node count sent in keepalive responses. 0 means one.
+    pub delivery_nodes: u32,
+    /// If set, keepalives and new sessions get no response.
+    pub ignores_sessions: bool,
+    /// If set, settle requests are ignored.
+    pub ignores_settles: bool,
+    stream: Option<mpsc::UnboundedSender<Result<LeaseEvents, Status>>>,
+}
+
+#[derive(Clone)]
+pub struct FakeQueue {
+    pub address: String,
+    pub state: Arc<Mutex<FakeQueueState>>,
+    /// Publishes topology changes for as long as it exists.
+    topology: Arc<watch::Sender<Topology>>,
+}
+
+/// The fake queue's server-side handler.
+struct QueueScript(Arc<Mutex<FakeQueueState>>);
+
+impl FakeQueue {
+    pub async fn start(tls: Arc<NodeTls>) -> FakeQueue {
+        let state = Arc::<Mutex<FakeQueueState>>::default();
+        let script = Arc::new(QueueScript(state.clone()));
+        let alone = |address: &str| fake_queue::single_node_topology(address, 1);
+        let node = fake_queue::FakeQueue::start(tls, alone, script).await;
+        FakeQueue {
+            address: node.address,
+            state,
+            topology: Arc::new(node.topology),
+        }
+    }
+
+    /// Upgrades the cluster format so that it supports records.
+    pub fn keep_records(&self) {
+        let raise =
+            |topology: &mut Topology| topology.state_machine = proto::version::STATE_MACHINE;
+        self.topology.send_modify(raise);
+    }
+
+    /// Appends a message to `domain` and hands it out when there is credit.
+    pub fn append(&self, domain: &str, recipients: &[&str], body: impl Into<Bytes>) -> Ulid {
+        self.append_with(domain, recipients, body, |_| {})
+    }
+
+    pub fn append_with(
+        &self,
+        domain: &str,
+        recipients: &[&str],
+        body: impl Into<Bytes>,
+        change: impl FnOnce(&mut Handout),
+    ) -> Ulid {
+        let (id, body) = (Ulid::from_parts(1, rand::random()), body.into());
+        let message = HandoutMessage {
+            tenant: "default".into(),
+            class: "default".into(),
+            return_path: "sender@example.com".into(),
+            destination: domain.into(),
+            size: body.len() as u64,
+            digest: Bytes::copy_from_slice(&Digest::compute(&body).0),
+            has_principal: true,
+            ..Default::default()
+        };
+        let recipients = (0..)
+            .zip(recipients)
+            .map(|(recipient, local)| HandoutRecipient {
+                recipient,
+                address: format!("{local}@{domain}"),
+                ..Default::default()
+            });
+        let mut handout = Handout {
+            item: Some(ItemRef {
+                message: Bytes::copy_from_slice(&id.to_bytes()),
+                number: 0,
+            }),
+            message: Some(message),
+            recipients: recipients.collect(),
+            ..Default::default()
+        };
+        let mut state = self.state.lock().unwrap();
+        if body.len() <= 1 << 20 {
+            handout.body = body;
+        } else {
+            state.bodies.insert(id, body);
+        }
+        change(&mut handout);
+        state.waiting.push_back(handout);
+        state.hand_out();
+        id
+    }
+
+    /// Waits until a message is settled for the `nth` time (from 0) and returns the results.
+    pub async fn results(&self, id: Ulid, nth: usize) -> Vec<RecipientResult> {
+        self.settle(id, nth).await.results
+    }
+
+    pub async fn settle(&self, id: Ulid, nth: usize) -> SettleRequest {
+        eventually("settled", || {
+            let state = self.state.lock().unwrap();
+            let mut settled = state
+                .settled
+                .iter()
+                .filter(|settle| id_of(&settle.item) == Some(id));
+            settled.nth(nth).cloned()
+        })
+        .await
+    }
+
+    /// Leases the item again, as if its retry time had come.
+    pub fn requeue(&self, id: Ulid) {
+        let mut state = self.state.lock().unwrap();
+        let (handout, _) = state.leased[&id].clone();
+        state.waiting.push_back(handout);
+        state.hand_out();
+    }
+
+    /// Hands the item out for its next attempt, without the recipients that have a final result.
+    pub fn retry_deferred(&self, id: Ulid, results: &[RecipientResult]) {
+        let mut state = self.state.lock().unwrap();
+        let (mut handout, _) = state.leased[&id].clone();
+        let deferred = results
+            .iter()
+            .filter(|one| one.verdict() == Verdict::Deferred);
+        let open: Vec<u32> = deferred.map(|one| one.recipient).collect();
+        handout
+            .recipients
+            .retain(|one| open.contains(&one.recipient));
+        handout.attempts += 1;
+        state.waiting.push_back(handout);
+        state.hand_out();
+    }
+
+    /// Breaks the Lease stream.
+    pub fn break_stream(&self) {
+        if let Some(stream) = self.state.lock().unwrap().stream.take() {
+            let _ = stream.send(Err(Status::unavailable("the test breaks the stream")));
+        }
+    }
+}
+
+impl FakeQueueState {
+    fn send_event(&self, what: What) {
+        if let Some(stream) = &self.stream {
+            let _ = stream.send(Ok(LeaseEvents {
+                events: vec![LeaseEvent {
+                    shard: 0,
+                    what: Some(what),
+                }],
+            }));
+        }
+    }
+
+    fn hand_out(&mut self) {
+        while self.credit > 0 && self.session > 0 && self.stream.is_some() {
+            let Some(mut handout) = self.waiting.pop_front() else {
+                return;
+            };
+            self.credit -= 1;
+            self.token += 1;
+            (handout.token, handout.session) = (self.token, self.session);
+            self.leased
+                .insert(id_of(&handout.item).unwrap(), (handout.clone(), self.token));
+            self.send_event(What::Handout(handout));
+        }
+    }
+
+    fn handle_frame(&mut self, frame: LeaseFrame) {
+        let requests = frame.requests.into_iter();
+        let asked = requests.filter_map(|request| request.what);
+        asked.for_each(|what| self.handle_request(what));
+    }
+
+    fn handle_request(&mut self, asked: Asked) {
+        match asked {
+            Asked::Hello(_) | Asked::Extend(_) | Asked::Limited(_) => {}
+            Asked::Open(open) => {
+                let kept = open.holding.iter().filter(|held| held.past_dot).cloned();
+                let kept: Vec<_> = kept
+                    .map(|held| {
+                        self.token += 1;
+                        HeldItem {
+                            token: self.token,
+                            ..held
+                        }
+                    })
+                    .collect();
+                let sequence = open.sequence;
+                self.opens.push(open);
+                if self.ignores_sessions {
+                    return;
+                }
+                self.session += 1;
+                self.send_event(What::Opened(SessionOpened {
+                    session: self.session,
+                    ttl_ms: 30_000,
+                    kept,
+                    sequence,
+                    delivery_nodes: 1,
+                }));
+            }
+            Asked::Reattach(again) => self.reattached.push(again),
+            Asked::Credit(credit) => {
+                self.credit += i64::from(credit.items);
+                self.hand_out();
+            }
+            Asked::Window(window) => self.windows.push(window),
+            Asked::Busy(busy) => self.busy.push(busy),
+            Asked::Retry(retry) => {
+                let ids = retry
+                    .items
+                    .into_iter()
+                    .map(|item| id_of(&Some(item)).unwrap());
+                let items = ids.map(|id| self.leased[&id].0.clone());
+                self.waiting.extend(items.collect::<Vec<_>>());
+                self.hand_out();
+            }
+            Asked::Keepalive(keep) if !self.ignores_sessions => {
+                self.send_event(What::KeptAlive(KeptAlive {
+                    session: keep.session,
+                    sequence: keep.sequence,
+                    delivery_nodes: self.delivery_nodes.max(1),
+                }));
+            }
+            Asked::Keepalive(_) => {}
+        }
+    }
+}
+
+fn id_of(item: &Option<ItemRef>) -> Option<Ulid> {
+    ulid(&item.as_ref()?.message)
+}
+
+impl fake_queue::Script for QueueScript {
+    async fn lease(
+        &self,
+        mut frames: Streaming<LeaseFrame>,
+    ) -> Result<ResponseStream<LeaseEvents>, Status> {
+        // Like the real queue, require the hello before responding.
+        let first = frames
+            .message()
+            .await?
+            .ok_or_else(|| Status::invalid_argument("no hello"))?;
+        let hello = first.requests.first();
+        let Some(Asked::Hello(_)) = hello.and_then(|request| request.what.clone()) else {
+            return Err(Status::invalid_argument(
+                "a Lease stream begins with a hello",
+            ));
+        };
+        let (to, events) = mpsc::unbounded_channel();
+        {
+            let mut state = self.0.lock().unwrap();
+            (state.stream, state.credit) = (Some(to), 0);
+            state.handle_frame(first);
+        }
+        let state = self.0.clone();
+        tokio::spawn(async move {
+            while let Ok(Some(frame)) = frames.message().await {
+                state.lock().unwrap().handle_frame(frame);
+            }
+        });
+        Ok(Box::pin(UnboundedReceiverStream::new(events)))
+    }
+
+    fn settle(&self, request: SettleRequest) -> Reaction<SettleAnswer> {
+        let mut state = self.0.lock().unwrap();
+        if state.ignores_settles {
+            return Reaction::Nothing;
+        }
+        match request.release {
+            true => state.released.push(id_of(&request.item).unwrap()),
+            false => state.settled.push(request),
+        }
+        Reaction::Answer(settle_answer(SettleOutcome::Applied))
+    }
+
+    fn reserve(
+        &self,
+        asked: ReserveRecipientsRequest,
+    ) -> Result<ReserveRecipientsResponse, Status> {
+        let mut state = self.0.lock().unwrap();
+        let reserved = state.reserved.entry(asked.account).or_default();
+        let granted = asked.wanted.min(asked.limit - *reserved);
+        *reserved += granted;
+        Ok(ReserveRecipientsResponse {
+            granted,
+            more_at_ms: u64::MAX,
+            ..Default::default()
+        })
+    }
+
+    fn get_records(&self, asked: GetRecordsRequest) -> Result<GetRecordsResponse, Status> {
+        let mut state = self.0.lock().unwrap();
+        if state.refuses_records {
+            return Err(Status::permission_denied("the test refuses records"));
+        }
+        let is_policy = |key: &&Bytes| key.starts_with(b"mta-sts/");
+        state.record_reads += asked.keys.iter().filter(is_policy).count();
+        let records = asked.keys.into_iter().filter_map(|key| {
+            let (value, expires_ms) = state.records.get(&key)?.clone();
+            Some(Record {
+                key,
+                value,
+                revision: 1,
+                expires_ms,
+            })
+        });
+        Ok(GetRecordsResponse {
+            records: records.collect(),
+            ..Default::default()
+        })
+    }
+
+    fn write_records(&self, asked: WriteRecordsRequest) -> Result<WriteRecordsResponse, Status> {
+        let mut state = self.0.lock().unwrap();
+        if state.refuses_records {
+            return Err(Status::permission_denied("the test refuses records"));
+        }
+        for write in asked.writes {
+            state
+                .records
+                .insert(write.key, (write.value.unwrap(), write.expires_ms));
+        }
+        Ok(WriteRecordsResponse {
+            outcome: WriteRecordsOutcome::Applied.into(),
+            ..Default::default()
+        })
+    }
+
+    fn fetch(&self, asked: FetchRequest) -> Result<FetchResponse, Status> {
+        let mut state = self.0.lock().unwrap();
+        state.fetches += 1;
+        if state.failing_fetches > 0 {
+            state.failing_fetches -= 1;
+            return Ok(FetchResponse::default());
+        }
+        let body = ulid(&asked.message).and_then(|id| state.bodies.get(&id));
+        let body = body.ok_or_else(|| Status::not_found("no such body"))?;
+        let (from, to) = (
+            asked.offset as usize,
+            asked.offset as usize + asked.length as usize,
+        );
+        let data = body.slice(from.min(body.len())..to.min(body.len()));
+        Ok(FetchResponse {
+            data,
+            ..Default::default()
+        })
+    }
+}

@@ -1,0 +1,192 @@
+//! Tests that a tenant cannot escape isolation through its resources or its From field.
+
+use std::sync::Arc;
+
+use delivery::{SigningKey, SigningKeys};
+use proto::v1::Verdict::{Deferred, Delivered};
+use resource::{Catalog, Documents};
+
+use crate::support::remote::{Action, say};
+use crate::support::{TestEnv, verdicts};
+
+const BODY: &str = "From: <sender@example.com>\r\n\r\nbody\r\n";
+
+fn good(_: &str, _: usize) -> Action {
+    Action::Normal
+}
+
+fn resource(kind: &str, namespace: &str, name: &str, spec: &str) -> String {
+    format!(
+        "---\napiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {{{spec}}}\n"
+    )
+}
+
+/// Returns a RelayDomain with a smart host for the fake queue's default return path.
+fn with_smart_host(more: &str) -> String {
+    let spec = format!(
+        "domain: example.com, outbound: {{smartHosts: [{{host: one.test, port: PORT{more}}}]}}"
+    );
+    resource("RelayDomain", "default", "shop", &spec)
+}
+
+fn catalog(text: String) -> Catalog {
+    resource::load_dir(vec![("t.yaml".into(), text)]).unwrap()
+}
+
+#[tokio::test]
+async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
+    const REMOVED_MS: u64 = 1_000_000;
+    let domain = |namespace, name, spec| resource("RelayDomain", namespace, name, spec);
+    let kept = domain("default", "all", "domain: '*.shop.example', outbound: {}")
+        + &domain("other", "pay", "domain: pay.shop.example, inbound: {}");
+    let removed = domain("default", "old", "domain: old.example, outbound: {}")
+        + &domain("other", "was", "domain: was.shop.example, inbound: {}");
+    let mut world = TestEnv::new().await;
+    world.catalog = catalog(kept.clone()).carry_over_from(&catalog(kept + &removed), REMOVED_MS);
+    let mut keys = SigningKeys::default();
+    for domain in ["*.shop.example", "old.example"] {
+        let made = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
+        let key = SigningKey::from_pem("e1", &made.serialize_der()).unwrap();
+        assert!(keys.add("default", domain, key));
+    }
+    world.keys = Arc::new(keys);
+    world.domain("a.test", good).await;
+    let node = world.node(world.long_timeout_config()).await;
+    let (before, after, late) = (REMOVED_MS - 1, REMOVED_MS + 1, 2 * REMOVED_MS);
+    // An empty sender stands for a bounce.
+    for (author, sender, arrived_ms, is_signed) in [
+        ("eu.shop.example", "eu.shop.example", late, true),
+        ("pay.shop.example", "eu.shop.example", late, false),
+        ("x.pay.shop.example", "eu.shop.example", late, false),
+        ("was.shop.example", "eu.shop.example", before, false),
+        ("was.shop.example", "eu.shop.example", after, true),
+        ("old.example", "eu.shop.example", before, true),
+        ("old.example", "eu.shop.example", after, false),
+        // Accepted by an edge node that had not yet seen the removal.
+        ("old.example", "old.example", after, true),
+        ("old.example", "old.example", late, false),
+        ("eu.shop.example", "", late, true),
+        ("pay.shop.example", "", late, false),
+        ("old.example", "", late, false),
+    ] {
+        let text = format!("From: x@{author}\r\n\r\nx\r\n");
+        let id = world.queue.append_with("a.test", &["b"], text, |handout| {
+            let message = handout.message.as_mut().unwrap();
+            message.arrived_ms = arrived_ms;
+            message.is_report = sender.is_empty();
+            if !message.is_report {
+                message.return_path = format!("x@{sender}");
+            }
+        });
+        let result = world.queue.results(id, 0).await.remove(0);
+        assert_eq!(result.verdict(), Delivered);
+        let signed = !result.dkim_selectors.is_empty();
+        assert_eq!(signed, is_signed, "{author} from {sender} at {arrived_ms}");
+    }
+    node.shut_down().await;
+}
+
+#[tokio::test]
+async fn mail_waits_while_the_smart_hosts_sender_is_another_tenants() {
+    let mut world = TestEnv::new().await;
+    let provider = world.remote("one.test", good).await;
+    // Apply the resources separately, so that no validation sees both.
+    let mut documents = Documents::default();
+    for text in [
+        with_smart_host(", sender: ceo@bank.example").replace("PORT", &world.port.to_string()),
+        resource(
+            "RelayDomain",
+            "bank",
+            "bank",
+            "domain: bank.example, inbound: {}",
+        ),
+    ] {
+        let compiled = resource::compile_dir(vec![("t.yaml".into(), text)]).unwrap();
+        let all = compiled.documents.into_iter();
+        assert_eq!(
+            documents.apply_changes(all.map(|one| (one.key, one.body)), []),
+            []
+        );
+    }
+    world.catalog = documents.catalog(&Catalog::default());
+    let node = world.node(world.long_timeout_config()).await;
+    let id = world.queue.append("d.test", &["a"], BODY);
+    let results = world.queue.results(id, 0).await;
+    assert_eq!(verdicts(&results), [Deferred]);
+    assert!(results[0].text.contains("another tenant"), "{results:?}");
+    assert_eq!(provider.count("MAIL"), 0);
+    node.shut_down().await;
+}
+
+#[tokio::test]
+async fn next_hop_networks_exempts_only_pool_smart_hosts() {
+    let cluster = resource(
+        "RelayCluster",
+        "default",
+        "c",
+        "access: {nextHopNetworks: []}",
+    );
+    let target = "domain: d.test, inbound: {targets: [{host: one.test, port: PORT}]}";
+    let pool = "egress: {smartHosts: [{host: one.test, port: PORT}]}";
+    for (route, verdict) in [
+        (String::new(), Deferred),
+        (with_smart_host(""), Deferred),
+        (resource("RelayDomain", "default", "d", target), Deferred),
+        (resource("DeliveryPool", "default", "out", pool), Delivered),
+    ] {
+        let mut world = TestEnv::new().await;
+        world.declare(&format!("{cluster}{route}"));
+        world.mx("d.test", &[(10, "one.test")]);
+        let server = world.remote("one.test", good).await;
+        let node = world.node(world.long_timeout_config()).await;
+        let id = world.queue.append("d.test", &["a"], BODY);
+        let results = world.queue.results(id, 0).await;
+        assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
+        if verdict == Deferred {
+            assert!(results[0].text.contains("nextHopNetworks"), "{results:?}");
+            assert_eq!(server.seen.lock().unwrap().connections, 0);
+        }
+        node.shut_down().await;
+    }
+}
+
+#[tokio::test]
+async fn loop_detection_blocks_own_cluster_but_not_others() {
+    // The first is the cluster id of the fake queue. An edge that is starting has none.
+    let clusters = [
+        (vec![9; 16], Deferred),
+        (Vec::new(), Deferred),
+        (vec![1; 16], Delivered),
+    ];
+    let target = "domain: d.test, inbound: {targets: [{host: one.test, port: PORT}]}";
+    let routes = [
+        (String::new(), "EHLO"),
+        (with_smart_host(""), "EHLO"),
+        (with_smart_host(""), "HELO"),
+        (resource("RelayDomain", "default", "d", target), "EHLO"),
+    ];
+    for (cluster_id, verdict) in clusters {
+        for (route, known_verb) in routes.clone() {
+            let mut world = TestEnv::new().await;
+            world.declare(&route);
+            world.mx("d.test", &[(10, "one.test")]);
+            let mark = message::RelayMark::new(&cluster_id);
+            let hello = format!("250 one.test greets relay.test {}", mark.as_str());
+            let script = move |verb: &str, _: usize| match verb {
+                _ if verb == known_verb => say(&hello),
+                "EHLO" => say("502 unknown command"),
+                _ => Action::Normal,
+            };
+            let server = world.remote("one.test", script).await;
+            let node = world.node(world.long_timeout_config()).await;
+            let id = world.queue.append("d.test", &["a"], BODY);
+            let results = world.queue.results(id, 0).await;
+            assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
+            if verdict == Deferred {
+                assert_eq!(results[0].enhanced, "4.4.6", "{route}");
+                assert_eq!(server.count("MAIL"), 0, "{route}");
+            }
+            node.shut_down().await;
+        }
+    }
+}

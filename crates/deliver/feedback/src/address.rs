@@ -1,0 +1,135 @@
+//! The signed return path: message id, item, a tag of the original sender and an HMAC, in base32
+//! (RFC 4648).
+
+use aws_lc_rs::constant_time::verify_slices_are_equal;
+use aws_lc_rs::hmac;
+use data_encoding::BASE32_NOPAD;
+use message::feedback::{PREFIX, TOKEN_CHARS, token};
+use message::{Mailbox, Ulid};
+
+/// Length of the HMAC in bytes. Each guess costs an SMTP transaction and gets no feedback, so 80
+/// bits are enough.
+const MAC_BYTES: usize = 10;
+/// Length of the sender tag in bytes, limited by the space left in the address.
+const TAG_BYTES: usize = 7;
+const _: () = assert!((16 + 2 + TAG_BYTES + MAC_BYTES) * 8 == TOKEN_CHARS * 5);
+
+/// A day in ms.
+pub(crate) const DAY_MS: u64 = 86_400_000;
+/// How long a signed address stays valid after its message was accepted, in ms. Hosts retry for
+/// days; later mail to the address is spam.
+pub(crate) const VALID_MS: u64 = 30 * DAY_MS;
+
+/// The cluster's key for return paths.
+pub(crate) struct Key(hmac::Key);
+
+/// The message, queue item and sender tag encoded in a verified return path.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct ReturnPathPayload {
+    pub(crate) message: Ulid,
+    pub(crate) item: u32,
+    sender_tag: [u8; TAG_BYTES],
+}
+
+impl Key {
+    pub(crate) fn new(secret: &[u8]) -> Key {
+        Key(hmac::Key::new(hmac::HMAC_SHA256, secret))
+    }
+
+    /// Returns the signed return path, or `None` if it would be too long. The address is the same
+    /// on every attempt, as greylisting requires.
+    pub(crate) fn sign(
+        &self,
+        tenant: &str,
+        domain: &str,
+        (message, item): (Ulid, u32),
+        sender: &Mailbox,
+    ) -> Option<Mailbox> {
+        let mut bytes = message.0.to_be_bytes().to_vec();
+        bytes.extend(u16::try_from(item).ok()?.to_be_bytes());
+        bytes.extend(self.sender_tag(message, sender));
+        let mac = self.address_mac(tenant, domain, &bytes);
+        bytes.extend(mac);
+        let token = BASE32_NOPAD.encode(&bytes).to_ascii_lowercase();
+        Mailbox::parse(&format!("{PREFIX}{token}@{domain}"), false).ok()
+    }
+
+    /// Decodes the address. Returns `None` unless this key signed it for this tenant.
+    pub(crate) fn verify(&self, tenant: &str, address: &Mailbox) -> Option<ReturnPathPayload> {
+        let token = token(address)?.to_ascii_uppercase();
+        let bytes = BASE32_NOPAD.decode(token.as_bytes()).ok()?;
+        let (signed, mac) = bytes.split_last_chunk::<MAC_BYTES>()?;
+        let expected = self.address_mac(tenant, address.destination().as_str(), signed);
+        verify_slices_are_equal(mac, &expected).ok()?;
+        let (message, rest) = signed.split_first_chunk::<16>()?;
+        let (item, sender_tag) = rest.split_first_chunk::<2>()?;
+        Some(ReturnPathPayload {
+            message: Ulid(u128::from_be_bytes(*message)),
+            item: u16::from_be_bytes(*item).into(),
+            sender_tag: sender_tag.try_into().ok()?,
+        })
+    }
+
+    /// Returns whether `candidate` is the original sender that the signed return path replaced.
+    pub(crate) fn is_sender(&self, reference: ReturnPathPayload, candidate: &Mailbox) -> bool {
+        let tag = self.sender_tag(reference.message, candidate);
+        verify_slices_are_equal(&tag, &reference.sender_tag).is_ok()
+    }
+
+    fn sender_tag(&self, message: Ulid, sender: &Mailbox) -> [u8; TAG_BYTES] {
+        let sender = sender.to_string().to_ascii_lowercase();
+        self.mac(&[b"sender", &message.0.to_be_bytes(), sender.as_bytes()])
+    }
+
+    fn address_mac(&self, tenant: &str, domain: &str, signed: &[u8]) -> [u8; MAC_BYTES] {
+        self.mac(&[b"address", tenant.as_bytes(), domain.as_bytes(), signed])
+    }
+
+    fn mac<const N: usize>(&self, parts: &[&[u8]]) -> [u8; N] {
+        let mut context = hmac::Context::with_key(&self.0);
+        for part in parts {
+            context.update(&(part.len() as u32).to_be_bytes());
+            context.update(part);
+        }
+        let mut mac = [0; N];
+        mac.copy_from_slice(&context.sign().as_ref()[..N]);
+        mac
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Computed with Python's `hmac` and `base64`. Addresses in mail that was sent must stay valid.
+    const SIGNED: &str = "pr1-aaaaaaaaaaaaaaaaaaaaaaaajuaah5faonvtphjscspaia62qbqkq3w5@b.example";
+
+    fn mailbox(text: &str) -> Mailbox {
+        Mailbox::parse(text, false).unwrap()
+    }
+
+    #[test]
+    fn the_format_is_stable_and_ignores_letter_case() {
+        let (key, sender) = (Key::new(b"key"), mailbox("Ann@shop.example"));
+        let signed = key.sign("shop", "b.example", (Ulid(77), 3), &sender);
+        assert_eq!(signed, Some(mailbox(SIGNED)));
+        let found = key
+            .verify("shop", &mailbox(&SIGNED.to_uppercase()))
+            .unwrap();
+        assert_eq!((found.message, found.item), (Ulid(77), 3));
+        assert!(key.is_sender(found, &mailbox("ann@shop.example")));
+        assert!(!key.is_sender(found, &mailbox("eve@shop.example")));
+    }
+
+    #[test]
+    fn verify_rejects_changed_address_tenant_or_key() {
+        let key = Key::new(b"key");
+        for (at, old) in SIGNED.char_indices().filter(|(_, c)| c.is_alphanumeric()) {
+            let mut changed = SIGNED.to_owned();
+            changed.replace_range(at..=at, if old == 'a' { "b" } else { "a" });
+            assert_eq!(key.verify("shop", &mailbox(&changed)), None, "{changed}");
+        }
+        assert_eq!(key.verify("bank", &mailbox(SIGNED)), None);
+        assert_eq!(Key::new(b"other").verify("shop", &mailbox(SIGNED)), None);
+    }
+}

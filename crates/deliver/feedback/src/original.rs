@@ -1,0 +1,237 @@
+//! Matches a bounce or complaint to the recipients of the original queue item.
+
+use std::collections::BTreeMap;
+
+use events::{Detail, Event, Feedback, Kind};
+use message::Mailbox;
+
+use crate::redaction::may_be_redaction_of;
+use crate::report::{Bounce, Complaint, Failure, Report, exempt_from_suppression};
+
+/// Event kinds that show which recipients got a message. Includes `Accepted` because a bounce can
+/// arrive before the attempt's result is recorded.
+pub(crate) const KINDS: [Kind; 5] = [
+    Kind::Accepted,
+    Kind::Delivered,
+    Kind::Relayed,
+    Kind::Bounced,
+    Kind::Suppressed,
+];
+
+/// The sender and recipients of a queue item, according to the event history.
+#[derive(Default)]
+pub(crate) struct OriginalItem {
+    /// The envelope sender; `None` if the history does not have the item.
+    pub(crate) sender: Option<Mailbox>,
+    /// The last event of each recipient who may have got the message, by lower-case address.
+    recipients: BTreeMap<String, Event>,
+    /// Whether the history has the `Accepted` events, which list every recipient.
+    is_complete: bool,
+}
+
+impl OriginalItem {
+    /// Builds the view of `item` from the message's events in `history`, oldest first.
+    pub(crate) fn new(history: Vec<Event>, item: u32) -> OriginalItem {
+        let mut original = OriginalItem::default();
+        for event in history {
+            if event.item != item || !KINDS.contains(&event.kind) {
+                continue;
+            }
+            original.sender = Mailbox::parse(&event.sender, true).ok();
+            original.is_complete |= event.kind == Kind::Accepted;
+            let address = event.recipient.to_lowercase();
+            match event.kind {
+                Kind::Bounced | Kind::Suppressed => original.recipients.remove(&address),
+                _ => original.recipients.insert(address, event),
+            };
+        }
+        original
+    }
+
+    /// Returns at most one event per recipient that the report concerns. The caller sets id, time
+    /// and node.
+    pub(crate) fn events(&self, report: &Report) -> Vec<Event> {
+        let mut events: Vec<Event> = match report {
+            Report::Bounce(bounce) => self.bounces(bounce),
+            Report::Complaint(complaint) => self
+                .complainants(complaint)
+                .into_iter()
+                .map(|last| event(last, Kind::Complained, complaint.detail.clone()))
+                .collect(),
+            Report::Other => Vec::new(),
+        };
+        events.sort_by_key(|event| event.recipient.clone());
+        events.dedup_by_key(|event| event.recipient.clone());
+        events
+    }
+
+    fn complainants(&self, complaint: &Complaint) -> Vec<&Event> {
+        let named = || complaint.recipients.iter();
+        let matching: Vec<&Event> = named().filter_map(|one| self.recipients.get(one)).collect();
+        if !matching.is_empty() || !self.has_sole_recipient() {
+            return matching;
+        }
+        // The sole recipient complained, unless the report names somebody else.
+        let sole = self.recipients.iter();
+        sole.filter(|(address, _)| named().all(|one| may_be_redaction_of(one, address)))
+            .map(|(_, last)| last)
+            .collect()
+    }
+
+    /// Returns the late bounce events. Falls back to the free text only if the status fields name
+    /// none of the recipients.
+    fn bounces(&self, bounce: &Bounce) -> Vec<Event> {
+        let listed = bounce.failures.iter().filter_map(|one| self.bounce(one));
+        let listed: Vec<Event> = listed.collect();
+        if !listed.is_empty() {
+            return listed;
+        }
+        let recipients = self.recipients.keys().map(String::as_str);
+        let sole = recipients
+            .clone()
+            .next()
+            .filter(|_| self.has_sole_recipient());
+        let found = bounce.failures_in_text(&recipients.collect(), sole);
+        let event = |(address, detail)| {
+            Some(event(
+                self.recipients.get::<String>(&address)?,
+                Kind::LateBounce,
+                detail,
+            ))
+        };
+        found.into_iter().filter_map(event).collect()
+    }
+
+    fn has_sole_recipient(&self) -> bool {
+        self.is_complete && self.recipients.len() == 1
+    }
+
+    fn bounce(&self, failure: &Failure) -> Option<Event> {
+        let mut detail = failure.detail.clone();
+        if let Some(last) = failure.recipient.as_ref().and_then(|one| self.find(one)) {
+            return Some(event(last, Kind::LateBounce, detail));
+        }
+        let last = self.find(failure.original.as_ref()?)?;
+        // An alias must not be suppressed because one of its members is unknown.
+        exempt_from_suppression(&mut detail);
+        Some(event(last, Kind::LateBounce, detail))
+    }
+
+    fn find(&self, address: &Mailbox) -> Option<&Event> {
+        self.recipients.get(&address.to_string().to_lowercase())
+    }
+}
+
+fn event(last: &Event, kind: Kind, detail: Feedback) -> Event {
+    Event {
+        kind,
+        detail: Detail::Feedback(detail),
+        ..last.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use events::Reason;
+
+    use super::*;
+
+    fn mailbox(name: &str) -> Option<Mailbox> {
+        Mailbox::parse(&format!("{name}@else.example"), false).ok()
+    }
+
+    fn matched(item: u32, report: &Report) -> Vec<String> {
+        let history = [
+            (0, "bob", Kind::Accepted),
+            (0, "carol", Kind::Accepted),
+            (1, "dave", Kind::Accepted),
+            (1, "refused", Kind::Accepted),
+            (1, "refused", Kind::Bounced),
+            (2, "erin", Kind::Delivered),
+        ];
+        let history = history.map(|(item, name, kind)| Event {
+            item,
+            kind,
+            recipient: format!("{name}@else.example").into(),
+            ..Event::default()
+        });
+        let show = |event: Event| {
+            let Detail::Feedback(detail) = event.detail else {
+                panic!("it has no feedback")
+            };
+            event
+                .recipient
+                .replace("else.example", detail.reason.map_or("", Reason::as_str))
+        };
+        OriginalItem::new(history.into(), item)
+            .events(report)
+            .into_iter()
+            .map(show)
+            .collect()
+    }
+
+    #[test]
+    fn a_bounce_counts_only_for_recipients_of_its_item() {
+        let named = [
+            ("BOB", ""),
+            ("stranger", ""),
+            ("refused", ""),
+            ("member", "carol"),
+            ("bob", ""),
+        ];
+        let failures = named.map(|(recipient, original)| Failure {
+            recipient: mailbox(recipient),
+            original: mailbox(original),
+            detail: Feedback {
+                reason: Some(Reason::UnknownRecipient),
+                ..Feedback::default()
+            },
+        });
+        let mut bounce = Bounce::default();
+        bounce.failures = failures.into();
+        let report = Report::Bounce(bounce);
+        assert_eq!(
+            matched(0, &report),
+            ["bob@unknown_recipient", "carol@other"]
+        );
+        assert!(matched(1, &report).is_empty());
+    }
+
+    fn complaint(named: &[&str]) -> Report {
+        let fields: String = named
+            .iter()
+            .flat_map(|one| ["Original-Rcpt-To: ", one, "\n"])
+            .collect();
+        let report =
+            format!("Content-Type: message/feedback-report\n\nFeedback-Type: abuse\n{fields}");
+        Report::parse(report.as_bytes())
+    }
+
+    #[test]
+    fn a_redacted_complaint_counts_only_for_a_sole_recipient() {
+        assert_eq!(
+            matched(0, &complaint(&["<Carol@else.example>"])),
+            ["carol@"]
+        );
+        for named in [&[][..], &["redacted"], &["<Redacted@else.example>"]] {
+            assert_eq!(matched(1, &complaint(named)), ["dave@"]);
+            assert!(matched(0, &complaint(named)).is_empty());
+            assert!(matched(2, &complaint(named)).is_empty());
+        }
+    }
+
+    #[test]
+    fn a_complaint_that_names_somebody_else_does_not_count() {
+        for named in [
+            &["eve@else.example"][..],
+            &["dave@other.example"],
+            &["bob@else.example"],
+            &["refused@else.example"],
+            &["eve@else..example"],
+            &["redacted", "eve@else.example"],
+            &["\"dave@else.example\" <eve@else.example>"],
+        ] {
+            assert!(matched(1, &complaint(named)).is_empty(), "{named:?}");
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! Parses bounces and complaints. All of their content is untrusted.
+//!
+//! A bounce has status fields (`status`), human-readable text (`notice`), or both.
+
+mod diagnostic;
+mod notice;
+mod parts;
+mod status;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use events::{Feedback, Reason};
+use message::Mailbox;
+use message::feedback::{RETURN_PATH_FIELD, parse_return_path_field};
+
+use notice::Notice;
+use parts::{Fields, Part};
+use status::Outcome;
+
+/// Maximum bytes parsed per report. The report's fields precede the returned message, which may be
+/// large.
+pub const REPORT_BYTES_MAX: usize = 256 * 1024;
+/// Maximum recipients or quoted addresses read per report. A queue item has at most 100 recipients,
+/// and aliases add some.
+const ADDRESSES_MAX: usize = 500;
+/// Maximum bytes of report text stored in an event. Same as the limit for a next hop's reply.
+const TEXT_BYTES_MAX: usize = 512;
+
+const STATUS_TYPES: &[&str] = &["message/delivery-status", "message/global-delivery-status"];
+const RETURNED_TYPES: &[&str] = &[
+    "message/rfc822",
+    "text/rfc822-headers",
+    "message/rfc822-headers",
+    "message/global",
+    "message/global-headers",
+];
+/// Feedback types that count as complaints. Excludes `not-spam` and `auth-failure`.
+const COMPLAINT_TYPES: &[&str] = &["abuse", "fraud", "virus", "opt-out", "other"];
+/// Header field that Outlook.com adds to the message attached to a complaint. Nothing else
+/// identifies its older complaint format.
+const OUTLOOK_RECIPIENT: &str = "X-HmXmrOriginalRecipient";
+
+/// A parsed message received at a feedback address.
+#[derive(PartialEq, Debug)]
+pub(crate) enum Report {
+    /// At least one recipient failed.
+    Bounce(Bounce),
+    Complaint(Complaint),
+    /// An automatic reply, or a notification of delay or success.
+    Other,
+}
+
+/// A report that delivery failed.
+#[derive(PartialEq, Debug, Default)]
+pub(crate) struct Bounce {
+    /// The failures listed in the status fields.
+    pub(crate) failures: Vec<Failure>,
+    /// The human-readable text. `None` if it may also name recipients that did not fail.
+    notice: Option<Notice>,
+}
+
+impl Bounce {
+    /// Returns the failures of `recipients` that the free text reports, by lower-case address.
+    /// `sole` is the message's only recipient, assumed to have failed if the bounce names no
+    /// address.
+    pub(crate) fn failures_in_text(
+        &self,
+        recipients: &BTreeSet<&str>,
+        sole: Option<&str>,
+    ) -> Vec<(String, Feedback)> {
+        let Some(notice) = &self.notice else {
+            return Vec::new();
+        };
+        let has_address = |one: &Failure| one.recipient.is_some() || one.original.is_some();
+        let names_others = self.failures.iter().any(has_address) || notice.lists_others(recipients);
+        let mut found = notice.failures(recipients);
+        // The other address may be the one that does not exist, behind an alias or a forward.
+        let mut is_doubtful = names_others;
+        if let Some(sole) = sole.filter(|_| found.is_empty() && !names_others) {
+            found.push((sole.to_owned(), notice.failure_of(sole)));
+            is_doubtful = true;
+        }
+        found.retain(|(address, _)| !notice.is_from(address));
+        if is_doubtful {
+            found
+                .iter_mut()
+                .for_each(|(_, detail)| exempt_from_suppression(detail));
+        }
+        found
+    }
+}
+
+/// Keeps a failure from counting towards suppression.
+pub(crate) fn exempt_from_suppression(detail: &mut Feedback) {
+    if detail.reason == Some(Reason::UnknownRecipient) {
+        detail.reason = Some(Reason::Other);
+    }
+}
+
+/// One failed recipient.
+#[derive(PartialEq, Debug)]
+pub(crate) struct Failure {
+    /// The address that failed.
+    pub(crate) recipient: Option<Mailbox>,
+    /// The address before aliases and forwarding.
+    pub(crate) original: Option<Mailbox>,
+    pub(crate) detail: Feedback,
+}
+
+/// A recipient reported a message as unwanted.
+#[derive(PartialEq, Debug)]
+pub(crate) struct Complaint {
+    /// The complaining recipients, in lower case. Providers often redact or omit them, so they may
+    /// be invalid addresses.
+    pub(crate) recipients: Vec<String>,
+    /// Addresses that may be the message's return path, the likeliest first.
+    pub(crate) return_paths: Vec<Mailbox>,
+    pub(crate) detail: Feedback,
+}
+
+impl Report {
+    pub(crate) fn parse(message: &[u8]) -> Report {
+        let (header, parts) = bounded_parts(message);
+        let find = |types: &[&str]| {
+            let part = parts
+                .iter()
+                .find(|part| types.contains(&part.media_type.as_str()));
+            part.map(|part| part.text.trim_start())
+        };
+        let returned = find(RETURNED_TYPES);
+        let returned_header = Fields::parse(returned.unwrap_or_default());
+        if let Some(text) = find(&["message/feedback-report"]) {
+            return complaint(&Fields::parse(text), &returned_header);
+        }
+        let status = find(STATUS_TYPES);
+        let notice = Notice::new(&header, &parts, returned.is_some());
+        match bounce(status, notice) {
+            Report::Other
+                if status.is_none() && !returned_header.get(OUTLOOK_RECIPIENT).is_empty() =>
+            {
+                let fields = Fields::parse("Feedback-Type: abuse\nUser-Agent: Outlook.com");
+                complaint(&fields, &returned_header)
+            }
+            report => report,
+        }
+    }
+}
+
+/// The addresses that the body of a message mentions.
+pub(crate) fn mentioned_addresses(message: &[u8]) -> Vec<Mailbox> {
+    let (_, parts) = bounded_parts(message);
+    addresses_in(parts.iter().map(|part| part.text.as_str()))
+}
+
+fn bounded_parts(message: &[u8]) -> (Fields, Vec<Part>) {
+    parts::split(&message[..message.len().min(REPORT_BYTES_MAX)])
+}
+
+fn bounce(status: Option<&str>, notice: Notice) -> Report {
+    // Some servers and gateways put the status fields into the text.
+    let status = match status {
+        Some(text) => status::parse(text),
+        None => status::parse_in_text(notice.text()),
+    };
+    let has = |outcome| status.recipients.iter().any(|one| one.outcome() == outcome);
+    let is_bounce = has(Outcome::Failed) || !has(Outcome::NotFailed) && notice.reports_failure();
+    if !is_bounce {
+        return Report::Other;
+    }
+    Report::Bounce(Bounce {
+        failures: status.failures(&notice),
+        notice: (!has(Outcome::NotFailed)).then_some(notice),
+    })
+}
+
+fn complaint(fields: &Fields, returned: &Fields) -> Report {
+    let feedback_type = keyword(fields.get("Feedback-Type"));
+    if !COMPLAINT_TYPES.contains(&feedback_type.as_str()) {
+        return Report::Other;
+    }
+    // Ignore the To field: it is the same in every recipient's copy.
+    let recipients = fields
+        .get_all("Original-Rcpt-To")
+        .chain(fields.get_all("Removal-Recipient"))
+        .chain(returned.get_all(OUTLOOK_RECIPIENT))
+        .chain(returned.get_all("Delivered-To"));
+    // Received and Authentication-Results quote the return path too, as in `smtp.mailfrom=`.
+    let anywhere = returned.all.iter().flat_map(|field| field.1.split('='));
+    let stated = fields
+        .get_all("Original-Mail-From")
+        .chain(returned.get_all("Return-Path"));
+    let reporter = match strip_type_prefix(fields.get("Reporting-MTA")) {
+        "" => fields.get("User-Agent"),
+        host => host,
+    };
+    let repeated = returned
+        .get_all(RETURN_PATH_FIELD)
+        .filter_map(parse_return_path_field);
+    let return_paths = repeated.chain(addresses_in(stated.chain(anywhere)));
+    Report::Complaint(Complaint {
+        recipients: recipients.take(ADDRESSES_MAX).map(complainant).collect(),
+        return_paths: return_paths.take(ADDRESSES_MAX).collect(),
+        detail: Feedback {
+            reporter: one_line(reporter),
+            status: feedback_type.into(),
+            ..Feedback::default()
+        },
+    })
+}
+
+fn complainant(value: &str) -> String {
+    match address(value) {
+        Some(mailbox) => mailbox.to_string().to_lowercase(),
+        None => events::trim_angle_brackets(strip_type_prefix(value)).to_lowercase(),
+    }
+}
+
+fn addresses_in<'a>(texts: impl Iterator<Item = &'a str>) -> Vec<Mailbox> {
+    texts
+        .flat_map(|text| text.split(|c: char| c.is_whitespace() || "<>()\",;:".contains(c)))
+        .filter(|word| word.contains('@'))
+        .take(ADDRESSES_MAX)
+        .filter_map(|word| Mailbox::parse(word, true).ok())
+        .collect()
+}
+
+/// Parses `rfc822; bob@else.example`, also without the type, in angle brackets or with a comment.
+/// Returns `None` if the value has two different addresses.
+fn address(value: &str) -> Option<Mailbox> {
+    let text = unescape(strip_type_prefix(value));
+    let whole = Mailbox::parse(events::trim_angle_brackets(&text), true).ok();
+    whole.or_else(|| {
+        let mut all = addresses_in(std::iter::once(text.as_str())).into_iter();
+        all.next().filter(|first| all.all(|other| other == *first))
+    })
+}
+
+/// Decodes `\x{F6}` (RFC 6533 section 3).
+fn unescape(text: &str) -> String {
+    let mut pieces = text.split("\\x{");
+    let mut plain = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        let (hex, rest) = piece.split_once('}').unwrap_or_default();
+        let Some(character) = u32::from_str_radix(hex, 16).ok().and_then(char::from_u32) else {
+            return text.to_owned();
+        };
+        plain.push(character);
+        plain.push_str(rest);
+    }
+    plain
+}
+
+/// Strips a type prefix such as `dns;` or `smtp;`.
+fn strip_type_prefix(value: &str) -> &str {
+    match value.split_once(';') {
+        Some((name, rest)) if !name.trim().contains([' ', '"', '@']) => rest.trim(),
+        _ => value.trim(),
+    }
+}
+
+/// The first word in lower case, without a comment after it.
+fn keyword(value: &str) -> String {
+    let mut words = value.split(|c: char| c.is_whitespace() || c == '(');
+    words.next().unwrap_or_default().to_ascii_lowercase()
+}
+
+/// Unfolds `value`, removes control characters and truncates it.
+fn one_line(value: &str) -> Arc<str> {
+    let words = value.split(|c: char| c.is_whitespace() || c.is_control());
+    let line = words
+        .filter(|word| !word.is_empty())
+        .collect::<Vec<_>>()
+        .join(" ");
+    line[..line.floor_char_boundary(TEXT_BYTES_MAX)].into()
+}

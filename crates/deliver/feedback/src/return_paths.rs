@@ -1,0 +1,118 @@
+//! Decides which mail gets a signed return path, and loads the signing key.
+//!
+//! The key is a record in the queue, created by the first node that needs it. Nodes without sealing
+//! keys can therefore use it, and rotating sealing keys or certificates does not invalidate
+//! addresses.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use message::feedback::is_feedback_address;
+use message::{Mailbox, Ulid};
+use proto::v1;
+use resource::Catalog;
+use rpc::QueueClient;
+use rpc::client::CallError;
+use tokio::sync::{Mutex, OnceCell};
+
+use crate::address::{DAY_MS, Key, VALID_MS};
+
+/// Name of the record that stores the signing key. No tenant may read it.
+const KEY_RECORD: &[u8] = b"return-path/-/key";
+/// The shard that stores the key. Shard 0 always exists.
+const KEY_SHARD: u32 = 0;
+/// How long mail waits for the key, with its connection open.
+const KEY_TIMEOUT: Duration = Duration::from_secs(10);
+/// After a failure, mail does not wait for the key again for this long.
+const KEY_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Maximum age of a message that gets a signed return path, in ms. For older mail the address would
+/// expire while next hops still retry.
+const AGE_MS_MAX: u64 = VALID_MS - 7 * DAY_MS;
+
+/// Signs return paths, and processes the mail that comes back to them.
+#[derive(Default)]
+pub struct ReturnPaths {
+    key: OnceCell<Key>,
+    /// Time and cause of the last failure to load the key. The lock is held while loading.
+    failure: Mutex<Option<(Instant, String)>>,
+}
+
+impl ReturnPaths {
+    /// Returns the signed return path for a queue item (message id and item number). `None` means
+    /// that the item keeps its sender, who receives bounces directly.
+    pub async fn sign(
+        &self,
+        queue: &QueueClient,
+        catalog: &Catalog,
+        item: (Ulid, u32),
+        handout: &v1::Handout,
+        sender: &Mailbox,
+    ) -> Option<Mailbox> {
+        let message = handout.message.as_ref()?;
+        // Mail that passes through the relay again keeps the return path from its first pass.
+        if !message.has_principal || is_feedback_address(sender) {
+            return None;
+        }
+        let domain = catalog.return_path_domain(&message.tenant, sender.destination().as_str())?;
+        let signed = if catalog.events().days == 0 {
+            Err("history_off")
+        } else if !queue.records().available() {
+            Err("old_format")
+        } else if handout.cluster_time_ms > item.0.timestamp_ms() + AGE_MS_MAX {
+            Err("too_old")
+        } else {
+            match self.key(queue).await {
+                Ok(key) => key
+                    .sign(&message.tenant, domain, item, sender)
+                    .ok_or("too_long"),
+                Err(_) => Err("no_key"),
+            }
+        };
+        let outcome = signed.as_ref().err().copied().unwrap_or("signed");
+        metrics::counter!("postroad_return_paths_total", "outcome" => outcome).increment(1);
+        signed.ok()
+    }
+
+    pub(crate) async fn key(&self, queue: &QueueClient) -> Result<&Key, String> {
+        if let Some(key) = self.key.get() {
+            return Ok(key);
+        }
+        let mut failure = self.failure.lock().await;
+        if let Some((at, text)) = &*failure
+            && at.elapsed() < KEY_RETRY_DELAY
+        {
+            return Err(text.clone());
+        }
+        // Boxed, so that the task of every connection does not grow by it.
+        let loading = Box::pin(self.key.get_or_try_init(|| load_key(queue)));
+        let cause = match tokio::time::timeout(KEY_TIMEOUT, loading).await {
+            Ok(Ok(key)) => return Ok(key),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("shard {KEY_SHARD} does not answer"),
+        };
+        let text = format!("the key for return paths cannot be loaded: {cause}");
+        tracing::warn!("{text}; mail keeps its own return path for a minute");
+        *failure = Some((Instant::now(), text.clone()));
+        Err(text)
+    }
+}
+
+/// Reads the key, creating it if missing. If nodes race, one write wins and all read that key.
+async fn load_key(queue: &QueueClient) -> Result<Key, CallError> {
+    let records = queue.records();
+    loop {
+        let key = Bytes::from_static(KEY_RECORD);
+        let mut found = records.get(KEY_SHARD, vec![key.clone()]).await?;
+        if let Some(record) = found.pop().flatten() {
+            return Ok(Key::new(&record.value));
+        }
+        let secret: [u8; 32] = rand::random();
+        let write = v1::RecordWrite {
+            key,
+            value: Some(Bytes::copy_from_slice(&secret)),
+            expected: Some(0),
+            expires_ms: 0,
+        };
+        records.write(KEY_SHARD, vec![write], Vec::new()).await?;
+    }
+}

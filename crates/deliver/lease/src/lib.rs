@@ -1,0 +1,402 @@
+//! The lease side of a delivery node: which lease session to open, reattach or give up, and how much work to ask for.
+//! Pure: streams, the clock and the topology come in, requests and work go out; `delivery/src/leases.rs` is the driver.
+//!
+//! ```text
+//!              OpenSession          SessionOpened
+//!   (closed) ─────────────► opening ─────────────► open ◄──── Reattach (other leader, other stream)
+//!      ▲                                            │
+//!      └── SessionEnded, or 20 s without an answer ─┘
+//! ```
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
+
+use proto::v1;
+use v1::lease_event::What as Event;
+use v1::lease_request::What as Request;
+
+mod hints;
+mod item;
+mod leased;
+mod lost;
+pub mod outcomes;
+mod parks;
+mod pause;
+mod planted;
+mod shard;
+pub mod sharing;
+#[cfg(test)]
+mod tests;
+pub mod transaction;
+mod withdraw;
+mod work;
+
+pub use item::ItemId;
+pub use leased::{
+    FENCE_TIMEOUT, HandoutOutcome, LeasedItem, LeasedItems, SettleAck, Stage, StopReason,
+    credit_bytes,
+};
+pub use parks::Lane;
+pub use pause::{Pause, PauseCause};
+#[cfg(feature = "planted-bugs")]
+pub use planted::{Mutation, plant};
+pub use work::any_delivered;
+
+use hints::{Hint, Hints};
+use lost::{LostSessions, OutageLogged};
+use planted::{Mutation as Bug, planted};
+use shard::Shard;
+
+/// Keepalive interval for lease sessions. Three keepalives may be lost before the node fences
+/// itself.
+pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum leased items across all shards. More than are in flight at full speed, but few enough to
+/// release at shutdown.
+pub const LEASED_ITEMS_MAX: u32 = 2_000;
+/// Maximum body bytes of leased items across all shards.
+pub const LEASED_BYTES_MAX: u64 = 64 * 1024 * 1024;
+/// Default number of items the queue leases per lane of a destination (`queue.proto`).
+pub const WINDOW_DEFAULT: u32 = 20;
+/// Delay before retrying a shard that rejected or ended a lease session.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// Maximum destinations with a custom window. Further ones use the default.
+const WINDOWS_MAX: usize = 10_000;
+/// Maximum destinations in backoff at once. Matches the queue's limit per delivery node.
+const BACKOFFS_MAX: usize = 100_000;
+
+/// An action for the I/O driver to perform.
+#[derive(Debug)]
+pub enum Effect {
+    /// Send the request to the queue node at the address.
+    Send(String, Request),
+    /// Deliver the item leased from this shard.
+    Work(u32, Box<v1::Handout>),
+    /// Settle results recovered from the journal. Either the item is still leased, or some
+    /// recipients were delivered.
+    SettleRecovered(v1::SettleRequest),
+    /// Remove an item from the journal because it is no longer leased.
+    Forget(ItemId),
+    /// An operator asked to retry these destinations now.
+    TryNow(Vec<String>),
+    /// Return a lease grant to the queue unattempted.
+    Release {
+        /// The shard that owns the item.
+        shard: u32,
+        /// The item to release.
+        item: ItemId,
+        /// The grant's token.
+        token: u64,
+        /// The grant's lease session.
+        session: u64,
+    },
+}
+
+#[derive(Debug)]
+struct Link {
+    serial: u64,
+    /// Flow-control credit not yet sent to the queue node.
+    items: u32,
+    bytes: u64,
+    /// Destination hints not yet sent.
+    hints: Hints,
+    /// The latest pause for each lane in `hints`. `None` wakes the lane.
+    parks: HashMap<Lane, Option<Pause>>,
+}
+
+/// Manages this node's lease sessions, streams and flow-control credit.
+#[derive(Debug)]
+pub struct Leases {
+    keepalive_every: Duration,
+    /// Maximum leased items across all shards.
+    items_max: u32,
+    shards: Vec<Shard>,
+    links: BTreeMap<String, Link>,
+    last_serial: u64,
+    /// Sequence number of the last `OpenSession`, across all shards.
+    last_open: u64,
+    nodes: u32,
+    windows: HashMap<String, u32>,
+    backoffs: HashMap<String, (Instant, Pause)>,
+    /// When expired entries were last removed from `backoffs`.
+    pruned: Option<Instant>,
+    /// Items recovered from the journal, by shard, until the new lease session reports whether it
+    /// kept them.
+    recovered: HashMap<u32, Vec<(ItemId, v1::SettleRequest)>>,
+    leaving: bool,
+    lost_sessions: LostSessions,
+    /// The message that the previous process crashed on.
+    crashed_on: Option<message::Ulid>,
+}
+
+impl Leases {
+    /// Creates a manager with no shards until the topology is set. `items_max` limits leased items
+    /// and is usually [`LEASED_ITEMS_MAX`].
+    pub fn new(keepalive_every: Duration, items_max: u32) -> Leases {
+        Leases {
+            keepalive_every,
+            items_max,
+            shards: Vec::new(),
+            links: BTreeMap::new(),
+            last_serial: 0,
+            last_open: 0,
+            nodes: 1,
+            windows: HashMap::new(),
+            backoffs: HashMap::new(),
+            pruned: None,
+            recovered: HashMap::new(),
+            leaving: false,
+            lost_sessions: LostSessions::default(),
+            crashed_on: None,
+        }
+    }
+
+    /// Registers a journal result that must be settled before the shard's first lease session
+    /// opens.
+    pub fn add_recovered_result(&mut self, shard: u32) {
+        self.shard(shard).recovered_results += 1;
+    }
+
+    /// Records that one of a shard's journal results has been settled.
+    pub fn recovered_result_settled(&mut self, shard: u32) {
+        let shard = self.shard(shard);
+        shard.recovered_results = shard.recovered_results.saturating_sub(1);
+    }
+
+    /// Tells every shard, with its first lease session, which message crashed the previous process.
+    pub fn report_crash(&mut self, message: message::Ulid) {
+        self.crashed_on = Some(message);
+    }
+
+    /// Registers a journal item that is past its final dot. It must already be among the leased
+    /// items.
+    pub fn add_recovered_item(&mut self, shard: u32, item: ItemId, if_lost: v1::SettleRequest) {
+        self.recovered
+            .entry(shard)
+            .or_default()
+            .push((item, if_lost));
+    }
+
+    /// Updates the shard leaders and the number of queue nodes that share this node's credit.
+    /// Returns the addresses that need a stream.
+    pub fn topology(&mut self, leaders: &[(u32, Option<String>)], nodes: usize) -> Vec<String> {
+        self.nodes = u32::try_from(nodes).unwrap_or(u32::MAX).max(1);
+        for (shard, leader) in leaders {
+            let shard = self.shard(*shard);
+            if shard.leader != *leader {
+                shard.leader.clone_from(leader);
+                shard.link = None;
+                shard.retry_at = None;
+            }
+        }
+        let mut addresses: Vec<String> = self
+            .shards
+            .iter()
+            .filter_map(|shard| shard.leader.clone())
+            .collect();
+        addresses.sort();
+        addresses.dedup();
+        addresses
+    }
+
+    /// Registers a new stream to a queue node and returns its serial number. Items from closed
+    /// streams are charged to its credit.
+    pub fn link_up(&mut self, address: &str, leased: &mut LeasedItems) -> u64 {
+        self.last_serial += 1;
+        let share = (
+            (self.items_max / self.nodes).max(1),
+            (LEASED_BYTES_MAX / u64::from(self.nodes)).max(1),
+        );
+        self.links.remove(address);
+        let live: Vec<u64> = self.links.values().map(|link| link.serial).collect();
+        let (items, bytes) = leased.charge_orphans(&live, self.last_serial, share);
+        let mut hints = Hints::default();
+        for destination in self.windows.keys() {
+            hints.push(Hint::Window(destination.clone()));
+        }
+        let link = Link {
+            serial: self.last_serial,
+            items: share.0.saturating_sub(items),
+            bytes: share.1.saturating_sub(bytes),
+            hints,
+            parks: HashMap::new(),
+        };
+        self.links.insert(address.to_string(), link);
+        self.last_serial
+    }
+
+    /// Removes the stream with this serial number.
+    pub fn link_down(&mut self, address: &str, serial: u64) {
+        if self
+            .links
+            .get(address)
+            .is_some_and(|link| link.serial == serial)
+        {
+            self.links.remove(address);
+        }
+        for shard in self
+            .shards
+            .iter_mut()
+            .filter(|shard| shard.link == Some(serial))
+        {
+            shard.link = None;
+            shard.opening = None;
+        }
+    }
+
+    /// Starts draining: no more lease sessions are opened and no more credit is granted.
+    pub fn leave(&mut self) {
+        self.leaving = true;
+    }
+
+    /// Returns whether the node is draining.
+    pub fn is_leaving(&self) -> bool {
+        self.leaving
+    }
+
+    /// Returns freed flow-control credit to a stream.
+    fn return_credit(&mut self, serial: u64, items: u32, bytes: u64) {
+        let most = self.items_max;
+        if let Some(link) = self.links.values_mut().find(|link| link.serial == serial) {
+            link.items = (link.items + items).min(most);
+            link.bytes = (link.bytes + bytes).min(LEASED_BYTES_MAX);
+        }
+    }
+
+    /// Runs timers: fences, opens, reattaches and renews sessions, and grants credit. Call after
+    /// every input and at short intervals.
+    pub fn tick(&mut self, leased: &mut LeasedItems, now: Instant, out: &mut Vec<Effect>) {
+        for number in 0..self.shards.len() {
+            self.tick_shard(number, leased, now, out);
+        }
+        for (serial, (items, bytes)) in leased.take_freed() {
+            self.return_credit(serial, items, bytes);
+        }
+        self.prune_if_due(now);
+        if self.leaving {
+            return;
+        }
+        if self.ready() {
+            self.lost_sessions.record_recovery(now);
+        }
+        for (address, link) in &mut self.links {
+            // Credit is sent only once a lease session is open, since nothing can be leased before
+            // that.
+            let open = self
+                .shards
+                .iter()
+                .any(|shard| shard.link == Some(link.serial) && shard.session.is_some());
+            if open && link.items > 0 {
+                let credit = v1::Credit {
+                    items: link.items,
+                    bytes: link.bytes,
+                    classes: Vec::new(),
+                };
+                (link.items, link.bytes) = (0, 0);
+                out.push(Effect::Send(address.clone(), Request::Credit(credit)));
+            }
+        }
+    }
+
+    /// Handles an event from the stream with this serial number.
+    pub fn handle_event(
+        &mut self,
+        serial: u64,
+        event: v1::LeaseEvent,
+        leased: &mut LeasedItems,
+        now: Instant,
+        out: &mut Vec<Effect>,
+    ) {
+        let id = event.shard;
+        if id as usize >= self.shards.len() {
+            return;
+        }
+        match event.what {
+            Some(Event::Handout(handout)) => self.handle_handout(serial, id, handout, leased, out),
+            Some(Event::Opened(opened)) => {
+                self.handle_session_opened(serial, id, &opened, leased, out)
+            }
+            Some(Event::KeptAlive(kept)) => {
+                let shard = &mut self.shards[id as usize];
+                if shard.session == Some(kept.session) {
+                    shard.delivery_nodes = kept.delivery_nodes;
+                }
+                while let Some((sequence, sent)) = shard.unanswered.front().copied() {
+                    if sequence > kept.sequence || shard.session != Some(kept.session) {
+                        break;
+                    }
+                    shard.unanswered.pop_front();
+                    if sequence == kept.sequence {
+                        let late = planted(Bug::ProvedByAnswer);
+                        leased.confirm_session(id, kept.session, if late { now } else { sent });
+                    }
+                }
+            }
+            Some(Event::Ended(ended)) => {
+                let told = self.outage_logged();
+                let shard = &mut self.shards[id as usize];
+                if shard.session == Some(ended.session) {
+                    self.lost_sessions
+                        .record_loss(told, id, ended.session, &ended.reason, now);
+                    metrics::counter!("postroad_lease_sessions_ended_total").increment(1);
+                    leased.end_session(id);
+                    shard.close();
+                    shard.retry_at = Some(now + RETRY_AFTER);
+                }
+            }
+            Some(Event::Revoke(item)) => {
+                if let Some(item) = ItemId::from_wire(Some(&item)) {
+                    leased.revoke(item);
+                }
+            }
+            Some(Event::StillWorking(asked)) => self.handle_still_working(id, &asked, leased, out),
+            Some(Event::Withdraw(asked)) => self.withdraw(id, &asked, leased, out),
+            Some(Event::TryNow(asked)) => out.push(Effect::TryNow(asked.destinations)),
+            Some(Event::NotLeader(_)) => {
+                let shard = &mut self.shards[id as usize];
+                if shard.link == Some(serial) {
+                    (shard.link, shard.opening) = (None, None);
+                    shard.retry_at = Some(now + RETRY_AFTER);
+                }
+            }
+            Some(Event::NotOpened(refused)) => {
+                let shard = &mut self.shards[id as usize];
+                if shard
+                    .opening
+                    .is_some_and(|(sequence, _)| sequence == refused.sequence)
+                {
+                    (shard.link, shard.opening) = (None, None);
+                    shard.retry_at = Some(now + RETRY_AFTER);
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// Returns whether every known shard has a lease session.
+    pub fn ready(&self) -> bool {
+        !self.leaving
+            && !self.shards.is_empty()
+            && self.shards.iter().all(|shard| shard.session.is_some())
+    }
+
+    /// Returns the number of delivery nodes sharing the work, including this one.
+    pub fn delivery_nodes(&self) -> u32 {
+        let told = self.shards.iter().map(|shard| shard.delivery_nodes);
+        told.max().unwrap_or_default().max(1)
+    }
+
+    fn outage_logged(&self) -> OutageLogged {
+        match self.links.is_empty() {
+            true => OutageLogged::Yes,
+            false => OutageLogged::No,
+        }
+    }
+
+    fn shard(&mut self, number: u32) -> &mut Shard {
+        let number = number as usize;
+        if self.shards.len() <= number {
+            self.shards.resize_with(number + 1, Shard::default);
+        }
+        &mut self.shards[number]
+    }
+}

@@ -1,0 +1,59 @@
+//! Decides which leased items may share a DKIM signature: those with the same message, owner and
+//! outgoing form.
+
+use std::sync::Arc;
+
+use message::Ulid;
+use proto::v1;
+
+use crate::planted::{Mutation as Bug, planted};
+
+/// Items with equal scopes share their signatures. The tenant selects the keys, and any of its
+/// principals may use them, so the principal's name does not matter.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct SignatureScope {
+    message: Ulid,
+    tenant: String,
+    has_principal: bool,
+}
+
+impl SignatureScope {
+    /// Returns the scope for a handout of `message`.
+    pub fn for_handout(message: Ulid, handout: &v1::Handout) -> SignatureScope {
+        let facts = handout.message.as_ref();
+        let mut scope = SignatureScope {
+            message,
+            tenant: facts.map_or_else(String::new, |facts| facts.tenant.clone()),
+            has_principal: facts.is_some_and(|facts| facts.has_principal),
+        };
+        if planted(Bug::SignatureOfAnyMessage) {
+            scope.message = Ulid::from_parts(0, 0);
+        }
+        if planted(Bug::SignatureOfAnyTenant) {
+            scope.tenant.clear();
+        }
+        scope.has_principal |= planted(Bug::SignatureWithoutPrincipal);
+        scope
+    }
+}
+
+/// Header fields that no signature covers, because the next hop writes them itself.
+pub type RewrittenFields = Arc<[Arc<str>]>;
+
+/// The signatures of one scope. A signed message is converted alike for all next hops, so its forms
+/// differ only in [`RewrittenFields`].
+#[derive(Debug, Default)]
+pub struct SignatureForms<T>(Vec<(RewrittenFields, Arc<T>)>);
+
+impl<T: Default> SignatureForms<T> {
+    /// Returns the slot for the signature that omits these fields, creating it on first use.
+    pub fn slot_excluding(&mut self, rewritten: &RewrittenFields) -> Arc<T> {
+        let any = planted(Bug::SignatureOfAnyForm);
+        if let Some((_, known)) = self.0.iter().find(|(fields, _)| fields == rewritten || any) {
+            return known.clone();
+        }
+        let fresh = Arc::<T>::default();
+        self.0.push((rewritten.clone(), fresh.clone()));
+        fresh
+    }
+}

@@ -1,0 +1,146 @@
+//! A next hop without 8BITMIME gets no 8-bit byte, except in signed or encrypted content.
+
+use std::sync::Arc;
+
+use mail_parser::MessageParser;
+use message::mime::{Analyzer, DEPTH_MAX, NextHopSupport, Rewriter};
+use proptest::prelude::*;
+use proptest::sample::select;
+
+const MIXED: &str = "Content-Type: multipart/mixed; boundary=b|";
+const SIGNED_PART: &str = "--s|Content-Description: ü||signed ü |--s-inner|--s|";
+
+fn convert(message: &[u8], piece: usize) -> Vec<u8> {
+    let mut survey = Analyzer::for_next_hop(NextHopSupport::default());
+    message.chunks(piece).for_each(|one| survey.push(one));
+    let plan = survey.finish();
+    if !plan.is_needed() {
+        return message.to_vec();
+    }
+    let mut rewriter = Rewriter::new(Arc::new(plan));
+    let mut out: Vec<u8> = message
+        .chunks(piece)
+        .flat_map(|one| rewriter.push(one))
+        .collect();
+    out.extend(rewriter.finish());
+    out
+}
+
+/// `|` stands for CRLF.
+fn sent(text: &str) -> String {
+    let message = text.replace('|', "\r\n").into_bytes();
+    let whole = convert(&message, usize::MAX);
+    assert_eq!(convert(&message, 1), whole, "{text}");
+    String::from_utf8(whole).unwrap().replace("\r\n", "|")
+}
+
+#[test]
+fn text_stays_readable_whatever_its_header_claims() {
+    let nested = |n| format!("Content-Type: multipart/mixed; boundary=b{n}x||--b{n}x|");
+    for before in [
+        "Content-Transfer-Encoding: 7bit||".to_owned(),
+        "Content-Transfer-Encoding: x-unknown||".to_owned(),
+        "Content-Type: text/plain; charset=utf-8|Content-Transfer-Encoding: quoted-printable (ü)||"
+            .to_owned(),
+        "Content-Type: text/plain|Content-Type: text/html||".to_owned(),
+        "Content-Type: multipart/mixed||".to_owned(),
+        "Content-Type: multipart/mixed; boundary=ü||--ü||".to_owned(),
+        "Content-Type: multipart/mixed; boundary=b; boundary=c||--b||".to_owned(),
+        "Content-Type: (mixed) multipart/mixed; boundary=b||--b||".to_owned(),
+        "Content-Type: message/partial; id=1; number=1||".to_owned(),
+        format!("{MIXED}|"),
+        format!("{MIXED}Content-Transfer-Encoding: quoted-printable||--b||"),
+        format!("{MIXED}|--b||--bc|"),
+        format!("{MIXED}|--b||x|--b--|--b||"),
+        (0..=DEPTH_MAX).map(nested).collect::<String>() + "|",
+    ] {
+        let after = sent(&format!("Subject: ü|{before}Ein großes Haus am See|--b--|"));
+        assert!(after.is_ascii(), "{after}");
+        let message = after.replace('|', "\r\n");
+        let message = MessageParser::default().parse(&message).unwrap();
+        assert_eq!(message.subject(), Some("ü"), "{after}");
+        // mail-parser does not know an encoding that has a comment.
+        let text = message.body_text(0).unwrap_or_default();
+        assert!(text.contains("großes") || before.contains("(ü)"), "{after}");
+    }
+}
+
+#[test]
+fn header_lines_without_an_encoding_become_ascii() {
+    assert_eq!(
+        sent("To: ü <ü@bücher.example>, \"ü\"@b.example||x|").replace("| ", " "),
+        "To: =?utf-8?q?=C3=BC?= <%C3%BC@xn--bcher-kva.example>, \"%C3%BC\"@b.example||x|"
+    );
+    let mbox = |local| {
+        format!("Content-Type: message/rfc822||From {local}@b Thu Dec 17 10:00:00 2026|To: a@b||x|")
+    };
+    assert_eq!(sent(&mbox("ü")), mbox("??"));
+}
+
+#[test]
+fn only_the_signed_part_of_a_signed_multipart_keeps_its_bytes() {
+    let signed = format!(
+        "Subject: ü|Content-Type: multipart/signed; boundary=s||ü|{SIGNED_PART}Content-Description: ü||ü|--s--|ü|"
+    );
+    for text in [format!("{MIXED}|--b||ü|--b|{signed}--b--|"), signed] {
+        let after = sent(&text);
+        assert!(after.contains(SIGNED_PART), "{after}");
+        assert!(after.replace(SIGNED_PART, "").is_ascii(), "{after}");
+    }
+    assert_eq!(
+        sent("Subject: ü|Content-Type: application/pkcs7-mime||ü|"),
+        "Subject: =?utf-8?q?=C3=BC?=|Content-Type: application/pkcs7-mime||ü|"
+    );
+}
+
+#[test]
+fn a_broken_multipart_with_a_signed_part_is_not_turned_into_text() {
+    let text = format!(
+        "{MIXED}|--b||--bc|--b|Content-Type: Multipart/Signed; boundary=s||{SIGNED_PART}|x|--s--|--b--|"
+    );
+    assert_eq!(sent(&text), text);
+    let text = format!(
+        "Content-Type: (x) multipart/signed; boundary=s||{SIGNED_PART}Content-Type: application/pgp-signature||x|--s--|"
+    );
+    assert_eq!(sent(&text), text);
+}
+
+const PIECES: &[&[u8]] = &[
+    b"\r\n",
+    b"\r\n\r\n",
+    b"\r\n--b\r\n",
+    b"\r\n--b--\r\n",
+    b"\r\n--c\r\n",
+    b"--b",
+    b"\xfc",
+    b" ",
+    b"Content-Type: multipart/mixed; boundary=b",
+    b"Content-Type: multipart/digest; boundary=c",
+    b"Content-Type: multipart/mixed",
+    b"Content-Type: message/rfc822",
+    b"Content-Type: message/delivery-status",
+    b"Content-Transfer-Encoding: base64",
+    b"Content-Transfer-Encoding: x-uuencode",
+    b"From \xfc Thu Dec 17 10:00:00 2026",
+    b"To: \"\xfc\"@",
+    b"To: <\xfc@",
+    b"X: ",
+];
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 2000,
+        rng_seed: proptest::test_runner::RngSeed::Fixed(7),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn any_unsigned_message_becomes_ascii(
+        pieces in proptest::collection::vec(select(PIECES), 0..30),
+        piece in 1..100_usize,
+    ) {
+        let after = convert(&pieces.concat(), piece);
+        prop_assert!(after.is_ascii(), "{}", after.escape_ascii());
+    }
+}

@@ -1,0 +1,242 @@
+//! Property tests: an independent parser finds the same content in any MIME tree before and after
+//! conversion.
+
+use std::sync::Arc;
+
+use mail_parser::{Addr, HeaderValue, MessageParser, MimeHeaders, PartType};
+use message::mime::{Analyzer, ConversionPlan, LINE_BYTES_MAX, NextHopSupport, Rewriter};
+use proptest::prelude::*;
+
+fn plan(message: &[u8], takes: NextHopSupport, piece: usize) -> ConversionPlan {
+    let mut survey = Analyzer::new(takes);
+    message.chunks(piece).for_each(|one| survey.push(one));
+    survey.finish()
+}
+
+fn converted(message: &[u8], takes: NextHopSupport, piece: usize) -> Vec<u8> {
+    let plan = plan(message, takes, piece);
+    if !plan.is_needed() {
+        return message.to_vec();
+    }
+    let mut rewriter = Rewriter::new(Arc::new(plan));
+    let mut out: Vec<u8> = message
+        .chunks(piece)
+        .flat_map(|one| rewriter.push(one))
+        .collect();
+    out.extend(rewriter.finish());
+    out
+}
+
+/// Converts for a next hop without 8BITMIME or SMTPUTF8.
+fn seven_bit(message: &[u8]) -> Vec<u8> {
+    converted(message, NextHopSupport::default(), usize::MAX)
+}
+
+fn one_space(text: &str) -> String {
+    text.split_ascii_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+/// Collects everything that a mail client displays of an entity. Multiparts are split here, because
+/// mail-parser misparses some valid trees.
+fn read(entity: &[u8], found: &mut Vec<String>) {
+    // Prepend a field, because mail-parser fails on a part without any.
+    let entity = &[b"X-Part: x\r\n", entity].concat()[..];
+    let message = MessageParser::default()
+        .parse_headers(entity)
+        .expect("fields");
+    let part = &message.parts[0];
+    for header in &part.headers {
+        let name = header.name.as_str().to_ascii_lowercase();
+        let value = match &header.value {
+            HeaderValue::Text(text) => one_space(text),
+            HeaderValue::Address(list) => {
+                let text = |one: Option<&str>| one_space(one.unwrap_or_default());
+                let one =
+                    |one: &Addr<'_>| format!("{} <{}>", text(one.name()), text(one.address()));
+                list.iter().map(one).collect()
+            }
+            _ => continue,
+        };
+        // These fields only describe the encoding, so they may differ.
+        if !["mime-version", "content-transfer-encoding"].contains(&&*name) {
+            found.push(format!("{name}: {value}"));
+        }
+    }
+    found.push(format!("file {:?}", part.attachment_name()));
+    let kind = part.content_type();
+    let body = entity.windows(4).position(|w| w == b"\r\n\r\n");
+    let body = &entity[body.expect("an empty line") + 2..];
+    if let Some(boundary) = kind.and_then(|kind| kind.attribute("boundary")) {
+        let delimiter = format!("\r\n--{boundary}");
+        let mut rest = body;
+        while let Some(at) = memchr::memmem::find(rest, delimiter.as_bytes()) {
+            rest = &rest[at + delimiter.len()..];
+            if rest.starts_with(b"--") {
+                break;
+            }
+            let end = memchr::memmem::find(rest, delimiter.as_bytes()).expect("it is closed");
+            found.push("part".into());
+            read(&rest[2..end], found);
+        }
+        found.push("end".into());
+    } else if kind.is_some_and(|kind| kind.ctype() == "message") {
+        read(&body[2..], found);
+    } else {
+        let message = MessageParser::default().parse(entity).expect("a part");
+        found.push(match &message.parts[0].body {
+            PartType::Text(text) | PartType::Html(text) => text.trim_end().to_owned(),
+            _ => message.parts[0].contents().escape_ascii().to_string(),
+        });
+    }
+}
+
+fn all(message: &[u8]) -> Vec<String> {
+    let mut found = Vec::new();
+    read(message, &mut found);
+    found
+}
+
+#[derive(Clone, Debug)]
+enum Tree {
+    Leaf { head: String, body: Vec<u8> },
+    Parts(Vec<Tree>),
+    Message(Box<Tree>),
+}
+
+impl Tree {
+    /// Serializes the tree. Boundaries are numbered so that none contains another.
+    fn write(&self, number: &mut u32, out: &mut Vec<u8>) {
+        match self {
+            Tree::Leaf { head, body } => {
+                out.extend_from_slice(head.as_bytes());
+                out.extend_from_slice(b"\r\n");
+                out.extend_from_slice(body);
+            }
+            Tree::Parts(parts) => {
+                *number += 1;
+                let boundary = format!("=_{number}_");
+                out.extend_from_slice(
+                    format!("Content-Type: multipart/mixed; boundary=\"{boundary}\"\r\n\r\n")
+                        .as_bytes(),
+                );
+                for part in parts {
+                    out.extend_from_slice(format!("\r\n--{boundary}\r\n").as_bytes());
+                    part.write(number, out);
+                }
+                out.extend_from_slice(format!("\r\n--{boundary}--\r\n").as_bytes());
+            }
+            Tree::Message(inner) => {
+                out.extend_from_slice(
+                    b"Content-Type: message/rfc822\r\nContent-Transfer-Encoding: 8bit\r\n\r\n",
+                );
+                out.extend_from_slice("Subject: inner \u{fc}\r\n".as_bytes());
+                inner.write(number, out);
+            }
+        }
+    }
+}
+
+/// Generates a text part's header and body, with or without a charset.
+fn text() -> impl Strategy<Value = (String, Vec<u8>)> {
+    let words = prop_oneof![
+        Just("\r\n".to_owned()),
+        Just("--".to_owned()),
+        Just(" ".to_owned()),
+        Just("=20=".to_owned()),
+        Just("word ".repeat(300)),
+        Just("x".repeat(1500)),
+        "[a-z =.\u{e4}\u{f6}\u{fc}\u{20ac}\u{4f60}]{0,40}",
+    ];
+    let lines = proptest::collection::vec(words, 0..8).prop_map(|words| words.concat());
+    let charset = prop_oneof![Just(None), Just(Some("utf-8")), Just(Some("iso-8859-1"))];
+    (lines, charset, any::<bool>()).prop_map(|(text, charset, html)| {
+        let kind = if html { "html" } else { "plain" };
+        let (head, body) = match charset {
+            None => (String::new(), text.into_bytes()),
+            Some("utf-8") => (
+                format!("Content-Type: text/{kind}; charset=utf-8\r\n"),
+                text.into_bytes(),
+            ),
+            Some(other) => {
+                let latin = text
+                    .chars()
+                    .map(|c| u8::try_from(u32::from(c)).unwrap_or(b'?'));
+                (
+                    format!("Content-Type: text/{kind}; charset=\"{other}\"\r\n"),
+                    latin.collect(),
+                )
+            }
+        };
+        (head, body)
+    })
+}
+
+fn leaf() -> impl Strategy<Value = Tree> {
+    let binary = proptest::collection::vec(1..=255_u8, 0..300);
+    let binary = binary.prop_map(|bytes| {
+        let bytes = bytes.into_iter().filter(|b| !matches!(b, b'\r' | b'\n' | b'-'));
+        let head = "Content-Type: application/pdf\r\nContent-Disposition: attachment; filename=\"\u{dc}bersicht 1.pdf\"\r\n";
+        (head.to_owned(), bytes.collect())
+    });
+    prop_oneof![3 => text(), 1 => binary].prop_map(|(head, body)| Tree::Leaf { head, body })
+}
+
+fn tree() -> impl Strategy<Value = Tree> {
+    leaf().prop_recursive(4, 16, 4, |inner| {
+        prop_oneof![
+            proptest::collection::vec(inner.clone(), 1..4).prop_map(Tree::Parts),
+            inner.prop_map(|one| Tree::Message(Box::new(one))),
+        ]
+    })
+}
+
+fn config() -> ProptestConfig {
+    ProptestConfig {
+        cases: 200,
+        // Fixed seed for reproducibility. Turn failures into regular tests.
+        rng_seed: proptest::test_runner::RngSeed::Fixed(16),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    }
+}
+
+proptest! {
+    #![proptest_config(config())]
+
+    #[test]
+    fn conversion_preserves_displayed_content(
+        tree in tree(),
+        subject in "[a-z =?_.,\u{e4}\u{20ac}\u{4f60}]{1,90}",
+        name in "[a-z\u{e4}\u{4f60}]{1,20}( [a-z\u{e4}.]{1,9}){0,3}",
+        piece in 1..3000_usize,
+    ) {
+        let mut message = format!("From: \"{name}\" <a@b.example>\r\nTo: c@d.example\r\nSubject: {subject}\r\n").into_bytes();
+        tree.write(&mut 0, &mut message);
+        message.extend_from_slice(b"\r\n");
+
+        let after = seven_bit(&message);
+        prop_assert!(after.is_ascii());
+        for line in after.split(|b| *b == b'\n') {
+            prop_assert!(line.len() <= LINE_BYTES_MAX + 1);
+        }
+        prop_assert_eq!(all(&after), all(&message), "{}", String::from_utf8_lossy(&after));
+        prop_assert!(seven_bit(&after) == after, "converting twice gives something else");
+        prop_assert!(converted(&message, NextHopSupport::default(), piece) == after, "pieces of {piece} octets give something else");
+    }
+
+    #[test]
+    fn conversion_is_idempotent_and_chunk_independent(
+        pieces in proptest::collection::vec(prop_oneof![
+            Just(&b"\r\n"[..]), Just(&b"--b"[..]), Just(&b"--b--"[..]), Just(&b"--c"[..]), Just(&b"\xfc"[..]), Just(&b" "[..]), Just(&b"\r"[..]),
+            Just(&b"Content-Type: multipart/mixed; boundary=b\r\n"[..]), Just(&b"Content-Type: multipart/digest; boundary=c\r\n"[..]),
+            Just(&b"Content-Type: message/rfc822\r\n"[..]), Just(&b"Content-Transfer-Encoding: base64\r\n"[..]), Just(&b"X: "[..]),
+            Just(&b"Subject: =?utf-8?q?\xfc"[..]), Just(&b"To: \"<("[..]), Just(&b"\n"[..]), Just(&b"\0"[..]), Just(&[b'x'; 1100][..]),
+        ], 0..40),
+        piece in 1..50_usize,
+    ) {
+        let message = pieces.concat();
+        let after = seven_bit(&message);
+        prop_assert!(converted(&message, NextHopSupport::default(), piece) == after);
+        prop_assert!(seven_bit(&after) == after);
+    }
+}

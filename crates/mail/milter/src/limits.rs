@@ -1,0 +1,33 @@
+//! Size limits and timeouts of the milter protocol.
+
+use std::time::Duration;
+
+/// How long all milters together may take for one message, however much progress they report. A
+/// client waits ten minutes for the reply (RFC 5321 4.5.3.2.6), and the queue needs a part of that.
+pub const CHAIN_TIME_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// Maximum body bytes per packet to a milter: libmilter's limit unless more is negotiated.
+pub const BODY_PACKET_BYTES_MAX: usize = 65_535;
+
+/// Maximum bytes of a header field sent to a milter, including its name and line endings. libmilter
+/// disconnects on larger packets, which would let any sender make a filter fail. Truncating would
+/// hide content from the filter.
+pub const FIELD_BYTES_MAX: usize = BODY_PACKET_BYTES_MAX;
+
+/// Maximum bytes of a packet from a milter, the most that libmilter can be configured to send. A
+/// replacement body is limited by the message size instead, because rspamd sends it in one packet.
+pub const PACKET_BYTES_MAX: usize = 1024 * 1024;
+
+/// Maximum total bytes of one milter's header change packets. Enough to delete or replace every
+/// field of the largest header.
+pub const HEADER_CHANGES_BYTES_MAX: usize = 4 * message::limits::HEADER_BYTES_MAX;
+
+/// Maximum bytes that one milter may add to the header. A spam report or a set of signatures has a
+/// few thousand.
+pub const HEADER_GROWTH_BYTES_MAX: usize = 64 * 1024;
+
+/// Maximum lines of a milter's custom reply passed to the client, matching libmilter's limit.
+pub const REPLY_LINES_MAX: usize = 32;
+
+/// Maximum bytes kept of a quarantine reason: one log line.
+pub const REASON_BYTES_MAX: usize = 256;

@@ -1,0 +1,90 @@
+//! Milter macros: named values sent before a step, using Sendmail's names.
+
+use message::Mailbox;
+
+use crate::packet;
+use crate::types::SessionInfo;
+
+/// The steps that have macros, numbered as in a milter's macro requests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Stage {
+    Connect = 0,
+    Helo = 1,
+    Mail = 2,
+    Rcpt = 3,
+    Data = 4,
+    End = 5,
+    EndOfHeader = 6,
+}
+
+impl Stage {
+    /// Returns the macros sent to a milter that requests none.
+    pub fn default_macros(self) -> &'static str {
+        match self {
+            Stage::Connect => {
+                "j v _ {daemon_name} {client_addr} {client_port} {client_name} {client_ptr} {client_resolve}"
+            }
+            Stage::Helo => "{tls_version} {cipher}",
+            Stage::Mail => "i {auth_authen} {auth_type} {mail_addr} {mail_host} {mail_mailer}",
+            Stage::Rcpt => "i {rcpt_addr} {rcpt_host} {rcpt_mailer}",
+            Stage::Data | Stage::EndOfHeader | Stage::End => "i",
+        }
+    }
+}
+
+/// Writes a macro packet for the command `letter`, with each of `names` that has a value, without
+/// duplicates.
+pub(crate) fn write(
+    out: &mut Vec<u8>,
+    letter: u8,
+    names: &str,
+    session: &SessionInfo<'_>,
+    recipient: Option<&Mailbox>,
+) {
+    let mut known: Vec<(&str, String)> = Vec::new();
+    for name in names.split([' ', ',', '\t']) {
+        let bare = name.strip_prefix('{').and_then(|n| n.strip_suffix('}'));
+        if known.iter().all(|(other, _)| *other != name)
+            && let Some(value) = value(bare.unwrap_or(name), session, recipient)
+        {
+            known.push((name, value));
+        }
+    }
+    if known.is_empty() {
+        return;
+    }
+    packet::write(out, b'D', |out| {
+        out.push(letter);
+        for (name, value) in known {
+            packet::string(out, name);
+            packet::string(out, value);
+        }
+    });
+}
+
+fn value(name: &str, session: &SessionInfo<'_>, recipient: Option<&Mailbox>) -> Option<String> {
+    let sender = session.envelope.return_path.mailbox();
+    let client_name = session.client_name.unwrap_or("unknown");
+    Some(match name {
+        "j" => session.hostname.into(),
+        "v" => "Postroad".into(),
+        "i" => session.queue_id.into(),
+        "_" => format!("{client_name} [{}]", session.client.ip()),
+        "daemon_name" => session.listener.into(),
+        "client_addr" => session.client.ip().to_string(),
+        "client_port" => session.client.port().to_string(),
+        "client_name" | "client_ptr" => client_name.into(),
+        "client_resolve" => session.client_name.and(Some("OK"))?.into(),
+        "tls_version" => session.tls?.0.into(),
+        "cipher" => session.tls?.1.into(),
+        "auth_authen" => session.login?.0.into(),
+        "auth_type" => Some(session.login?.1).filter(|it| !it.is_empty())?.into(),
+        "mail_addr" => sender.map(String::from).unwrap_or_default(),
+        "mail_host" => sender?.host().to_string(),
+        "mail_mailer" => "smtp".into(),
+        "rcpt_addr" => recipient?.into(),
+        "rcpt_host" => recipient?.host().to_string(),
+        "rcpt_mailer" => recipient.and(Some("smtp"))?.into(),
+        _ => return None,
+    })
+}

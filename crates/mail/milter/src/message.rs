@@ -1,0 +1,167 @@
+//! A message as milters see it, and their changes to it.
+
+use bytes::Bytes;
+use memchr::memchr;
+use message::header::field_name;
+
+use crate::limits::HEADER_GROWTH_BYTES_MAX;
+use crate::types::Error;
+
+mod fields;
+
+use fields::EditableHeader;
+
+/// A message split into header and body, with CRLF line endings.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Message {
+    header: Bytes,
+    body: Bytes,
+}
+
+/// One change to a message. A value is all that follows the colon, with its leading space. Names
+/// are compared without regard to case.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Change {
+    /// Appends a header field.
+    Add {
+        /// The field name.
+        name: Bytes,
+        /// The field value.
+        value: Bytes,
+    },
+    /// Inserts a header field.
+    Insert {
+        /// The number of fields that precede the new one, capped at the end of the header.
+        index: u32,
+        /// The field name.
+        name: Bytes,
+        /// The field value.
+        value: Bytes,
+    },
+    /// Replaces a header field, or appends it if there is no match.
+    Replace {
+        /// The 1-based index among fields of this name. As in Postfix, deleted fields do not count.
+        occurrence: u32,
+        /// The field name.
+        name: Bytes,
+        /// The new value.
+        value: Bytes,
+    },
+    /// Deletes a header field, if it exists.
+    Delete {
+        /// The 1-based index among fields of this name, as for [`Change::Replace`].
+        occurrence: u32,
+        /// The field name.
+        name: Bytes,
+    },
+    /// Replaces the body.
+    Body(Bytes),
+}
+
+impl Message {
+    /// Splits `content` after the blank line, or before the first non-field line (RFC 5322 section
+    /// 2.1).
+    pub fn new(mut content: Bytes) -> Message {
+        let mut end = 0;
+        while let Some(length) = field_length(&content[end..]) {
+            end += length;
+        }
+        if content[end..].starts_with(b"\r\n") {
+            end += 2;
+        }
+        Message {
+            header: content.split_to(end),
+            body: content,
+        }
+    }
+
+    /// Returns the header fields, with the blank line if there is one.
+    pub fn header(&self) -> &Bytes {
+        &self.header
+    }
+
+    /// Returns everything after the header.
+    pub fn body(&self) -> &Bytes {
+        &self.body
+    }
+
+    /// Returns the total size in bytes.
+    pub fn size(&self) -> u64 {
+        (self.header.len() + self.body.len()) as u64
+    }
+
+    /// Returns the field that starts at byte offset `at` of the header.
+    pub(crate) fn field_at(&self, at: usize) -> Option<Bytes> {
+        let length = field_length(&self.header[at..])?;
+        Some(self.header.slice(at..at + length))
+    }
+
+    /// Returns the message with `changes` applied in order. Other fields stay byte for byte. New
+    /// content gets CRLF line endings, and multi-line values are folded.
+    ///
+    /// # Errors
+    /// Fails if a field name is invalid, or the header grows by more than
+    /// [`HEADER_GROWTH_BYTES_MAX`].
+    pub fn apply(&self, changes: &[Change]) -> Result<Message, Error> {
+        if changes.is_empty() {
+            return Ok(self.clone());
+        }
+        let mut fields = EditableHeader::from_message(self);
+        let mut body = self.body.clone();
+        for change in changes {
+            match change {
+                Change::Add { name, value } => fields.insert(usize::MAX, name, value)?,
+                Change::Insert { index, name, value } => {
+                    fields.insert(*index as usize, name, value)?;
+                }
+                Change::Replace {
+                    occurrence,
+                    name,
+                    value,
+                } => fields.replace(*occurrence, name, value)?,
+                Change::Delete { occurrence, name } => fields.delete(*occurrence, name),
+                Change::Body(new) => body = canonical(new),
+            }
+        }
+        let header = fields.into_header();
+        if header.len() > self.header.len() + HEADER_GROWTH_BYTES_MAX {
+            let max = HEADER_GROWTH_BYTES_MAX as u64;
+            return Err(Error::TooLarge("new header fields", max));
+        }
+        Ok(Message { header, body })
+    }
+}
+
+/// Returns the length in bytes of the field at the start of `text`, including continuation lines
+/// (RFC 5322 section 2.2.3).
+fn field_length(text: &[u8]) -> Option<usize> {
+    let mut end = memchr(b'\n', text)? + 1;
+    field_name(&text[..end])?;
+    while matches!(text.get(end), Some(b' ' | b'\t'))
+        && let Some(lf) = memchr(b'\n', &text[end..])
+    {
+        end += lf + 1;
+    }
+    Some(end)
+}
+
+/// The lines of a text, without their ends.
+fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+    text.split_inclusive(|byte| *byte == b'\n').map(|line| {
+        let last = line.iter().rposition(|b| !matches!(b, b'\r' | b'\n'));
+        &line[..last.map_or(0, |last| last + 1)]
+    })
+}
+
+/// Writes a line and its CRLF. A carriage return within it becomes a space (RFC 5321 section
+/// 2.3.8).
+fn write_line(line: &[u8], out: &mut Vec<u8>) {
+    out.extend(line.iter().map(|b| if *b == b'\r' { b' ' } else { *b }));
+    out.extend_from_slice(b"\r\n");
+}
+
+fn canonical(body: &[u8]) -> Bytes {
+    let mut out = Vec::with_capacity(body.len() + 2);
+    lines(body).for_each(|line| write_line(line, &mut out));
+    out.into()
+}

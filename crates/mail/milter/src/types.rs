@@ -1,0 +1,178 @@
+//! Input and output types of a milter chain.
+
+use std::fmt;
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use message::{Envelope, Reply};
+
+use crate::message::Message;
+
+/// Where a milter listens.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Address {
+    /// `host:port`; a name is looked up by the system's resolver.
+    Tcp(String),
+    /// The path of a unix socket.
+    Unix(PathBuf),
+}
+
+impl Address {
+    /// Parses `unix:/path` or `host:port`.
+    pub fn new(text: &str) -> Address {
+        match text.strip_prefix("unix:") {
+            Some(path) => Address::Unix(path.into()),
+            None => Address::Tcp(text.into()),
+        }
+    }
+}
+
+impl fmt::Display for Address {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Address::Tcp(address) => f.write_str(address),
+            Address::Unix(path) => write!(f, "unix:{}", path.display()),
+        }
+    }
+}
+
+/// How to handle a message when a milter fails.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum OnFailure {
+    /// The client is told to try again later.
+    #[default]
+    Defer,
+    /// Continue without this milter.
+    Accept,
+    /// Reject the message permanently.
+    Reject,
+    /// Continue without this milter, and put the message on hold in the queue.
+    Hold,
+}
+
+/// One milter of a chain.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Milter {
+    /// A human-readable name.
+    pub name: String,
+    /// The milter's address.
+    pub address: Address,
+    /// What to do if the milter gives no verdict.
+    pub on_failure: OnFailure,
+    /// Timeout for the whole conversation, including connecting. Each progress packet restarts it.
+    pub timeout: Duration,
+}
+
+/// Details of the SMTP session in which a message arrived.
+#[derive(Clone, Copy, Debug)]
+pub struct SessionInfo<'a> {
+    /// This server's host name.
+    pub hostname: &'a str,
+    /// The name of the listener that the client connected to.
+    pub listener: &'a str,
+    /// The id of the message.
+    pub queue_id: &'a str,
+    /// The client's address; port 0 if that is not known.
+    pub client: SocketAddr,
+    /// The client's forward-confirmed reverse DNS name, if known.
+    pub client_name: Option<&'a str>,
+    /// The client's HELO name.
+    pub helo: &'a str,
+    /// The TLS version and cipher.
+    pub tls: Option<(&'a str, &'a str)>,
+    /// The authenticated user name and SASL mechanism. The mechanism may be empty.
+    pub login: Option<(&'a str, &'a str)>,
+    /// The sender and recipients.
+    pub envelope: &'a Envelope,
+}
+
+/// The action to take for a message.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// Queue the message.
+    Accept,
+    /// Queue the message on hold. The reason is one printable line.
+    Hold(String),
+    /// Reject the message with this 4xx or 5xx reply.
+    Refuse(Reply),
+    /// Report success to the client, but drop the message.
+    Discard,
+}
+
+/// The result of running a milter chain.
+#[derive(Debug)]
+pub struct ChainResult {
+    /// The combined verdict.
+    pub verdict: Verdict,
+    /// The message, with the changes of every milter that passed it.
+    pub message: Message,
+    /// Whether any milter changed the message.
+    pub changed: bool,
+    /// One entry per milter that ran.
+    pub runs: Vec<MilterRun>,
+}
+
+/// The result of running one milter.
+#[derive(Debug)]
+pub struct MilterRun {
+    /// The milter's name.
+    pub name: String,
+    /// How long the milter took.
+    pub elapsed: Duration,
+    /// The milter's verdict, or why it failed.
+    pub result: Result<Verdict, Error>,
+}
+
+impl MilterRun {
+    /// Returns the result as a metric label.
+    pub fn metric_label(&self) -> &'static str {
+        match &self.result {
+            Ok(Verdict::Accept) => "accept",
+            Ok(Verdict::Hold(_)) => "hold",
+            Ok(Verdict::Refuse(reply)) if reply.is_permanent() => "reject",
+            Ok(Verdict::Refuse(_)) => "defer",
+            Ok(Verdict::Discard) => "discard",
+            Err(_) => "failed",
+        }
+    }
+}
+
+/// Why a milter gave no verdict.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// Connecting failed.
+    #[error("cannot connect to {0}: {1}; check that the milter runs and listens there")]
+    Connect(Address, io::Error),
+    /// The connection broke.
+    #[error("the connection broke: {0}; see the milter's log")]
+    Broken(io::Error),
+    /// The milter closed the connection before its verdict.
+    #[error("the milter closed the connection before its verdict; see its log")]
+    Closed,
+    /// The milter closed the connection during negotiation, as libmilter does when a filter needs
+    /// an action that is not offered.
+    #[error(
+        "the milter closed the connection during negotiation; see its log, and switch off its options that change sender or recipients"
+    )]
+    NotNegotiated,
+    /// The milter timed out.
+    #[error("no verdict after {0:.1?}; check the milter's load, or raise its timeout")]
+    TimedOut(Duration),
+    /// The milter uses an unsupported protocol version.
+    #[error("the milter speaks version {0} of the protocol; use one that speaks version 2 to 6")]
+    Version(u32),
+    /// The milter violated the protocol.
+    #[error("the milter sent {0}; check that the address is that of a milter")]
+    Protocol(&'static str),
+    /// The milter exceeded a size limit.
+    #[error("the milter sent {0} of more than {1} octets; check its configuration")]
+    TooLarge(&'static str, u64),
+    /// The milter tried to change the envelope.
+    #[error("the milter tried to {0}, which is not offered; switch that off in its configuration")]
+    NotOffered(&'static str),
+    /// The milter sent an invalid header field name.
+    #[error("the milter sent the invalid header field name \"{0}\"; correct its configuration")]
+    FieldName(String),
+}

@@ -1,0 +1,169 @@
+//! Several milters, and milters that fail.
+
+use std::time::Duration;
+
+use message::Reply;
+use milter::{Error, OnFailure, Verdict};
+use tokio::net::UnixListener;
+
+use crate::scripted::{
+    Act, BYTES_MAX, CONTENT, Script, filter, milter_at, negotiation, packet, text,
+};
+
+fn adds(field: &str) -> Script {
+    Script::default().on("E", &[packet(b'h', field), packet(b'a', "")])
+}
+
+#[tokio::test]
+async fn each_milter_sees_the_changes_before_it_also_over_a_unix_socket() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("milter");
+    let listener = UnixListener::bind(&path).unwrap();
+    let serve = async move {
+        adds("B\0b\0")
+            .serve(listener.accept().await.unwrap().0)
+            .await
+    };
+    let received = tokio::spawn(serve);
+    let first = adds("A\0a\0").start().await.0;
+    let second = milter_at(&format!("unix:{}", path.display()));
+    let filtered = filter(&[first, second], "X: y\r\n\r\n").await;
+    assert_eq!(text(&filtered.message), "X: y\r\nA: a\r\nB: b\r\n\r\n");
+    assert!(received.await.unwrap().contains(&"LA|a|".into()));
+}
+
+#[tokio::test]
+async fn quarantine_continues_chain_and_rejection_ends_it() {
+    let holds = Script::default().on("E", &[packet(b'q', "a\nvirus\0"), packet(b'a', "")]);
+    let chain = [
+        holds.clone().start().await.0,
+        adds("A\0a\0").start().await.0,
+    ];
+    let filtered = filter(&chain, CONTENT).await;
+    let reason = "quarantined by milter one: a virus";
+    assert_eq!(filtered.verdict, Verdict::Hold(reason.into()));
+    assert!(filtered.changed);
+
+    let rejects = Script::default().on("E", &[packet(b'r', "")]);
+    let mut chain = Vec::new();
+    for script in [holds, rejects, Script::default()] {
+        chain.push(script.start().await.0);
+    }
+    let filtered = filter(&chain, CONTENT).await;
+    assert_eq!(filtered.verdict, Verdict::Refuse(Reply::filter_rejected()));
+    let words: Vec<_> = filtered.runs.iter().map(|run| run.metric_label()).collect();
+    assert_eq!(words, ["hold", "reject"]);
+}
+
+#[tokio::test]
+async fn failure_policy_applies_to_unreachable_milter() {
+    let folder = tempfile::tempdir().unwrap();
+    for (on_failure, verdict, goes_on) in [
+        (
+            OnFailure::Defer,
+            Verdict::Refuse(Reply::filter_unavailable()),
+            false,
+        ),
+        (
+            OnFailure::Reject,
+            Verdict::Refuse(Reply::filter_failed()),
+            false,
+        ),
+        (OnFailure::Accept, Verdict::Accept, true),
+        (
+            OnFailure::Hold,
+            Verdict::Hold("milter one failed".into()),
+            true,
+        ),
+    ] {
+        let mut away = milter_at(&format!("unix:{}/none", folder.path().display()));
+        away.on_failure = on_failure;
+        let filtered = filter(&[away, adds("A\0a\0").start().await.0], CONTENT).await;
+        assert!(matches!(filtered.runs[0].result, Err(Error::Connect(..))));
+        assert_eq!((filtered.verdict, filtered.changed), (verdict, goes_on));
+    }
+}
+
+#[tokio::test]
+async fn a_milter_that_breaks_the_protocol_changes_nothing() {
+    let at = |step, sent: Vec<u8>| Script::default().on(step, &[sent]);
+    let at_end = |sent: Vec<u8>| {
+        at(
+            "E",
+            [packet(b'h', "A\0a\0"), sent, packet(b'a', "")].concat(),
+        )
+    };
+    let long = |length| packet(b'h', format!("X\0{}\0", "x".repeat(length)));
+    let half = packet(b'b', vec![b'\n'; BYTES_MAX as usize / 2 + 1]);
+    let leaves = vec![Act::Send(packet(b'h', "A\0a\0")), Act::Close];
+    for (script, error) in [
+        (
+            Script::default().acts("O", vec![Act::Close]),
+            "during negotiation",
+        ),
+        (Script::default().acts("E", leaves), "before its verdict"),
+        (at("O", negotiation(1, 0, b"")), "version 1"),
+        (at("O", packet(b'a', "")), "no answer to the negotiation"),
+        (at("O", packet(b'O', "\0\0")), "cut short"),
+        (at("O", b"220 mx.example.org ESMTP\r\n".into()), "oversized"),
+        (at("M", packet(b'h', "A\0a\0")), "before the end"),
+        (at_end(vec![0; 4]), "empty packet"),
+        (at_end(packet(b'?', "")), "unknown kind"),
+        (at_end(packet(b'h', "A\0a")), "without an end"),
+        (at_end(packet(b'h', "A: a\r\nB\0b\0")), "field name"),
+        (at_end(packet(b'y', "250 ok\0")), "no refusal"),
+        (at_end(packet(b'+', "<x@example.org>\0")), "add a recipient"),
+        (
+            at_end(packet(b'-', "<b@example.org>\0")),
+            "delete a recipient",
+        ),
+        (at_end(packet(b'e', "<>\0")), "change the sender"),
+        (at_end(long(70_000)), "new header fields"),
+        (at_end(long(600_000).repeat(2)), "changes to the header"),
+        (at_end(b"\x7f\0\0\0b".into()), "a body"),
+        (at_end(half.repeat(2)), "a body"),
+        (at_end(half.clone()), "a body"),
+    ] {
+        let (filtered, _) = script.play(CONTENT).await;
+        let message = filtered.runs[0].result.as_ref().unwrap_err().to_string();
+        assert!(message.contains(error), "{message}: not {error}");
+        assert_eq!(
+            filtered.verdict,
+            Verdict::Refuse(Reply::filter_unavailable())
+        );
+        assert_eq!(text(&filtered.message), CONTENT);
+    }
+}
+
+#[tokio::test]
+async fn only_progress_gives_a_milter_more_time() {
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    let slowly = |sent: Vec<u8>| async move {
+        let step = [Act::Sleep(TIMEOUT / 10), Act::Send(sent)];
+        let acts = step.iter().cycle().take(30).cloned();
+        let acts = acts.chain([Act::Send(packet(b'a', ""))]).collect();
+        let (mut milter, _) = Script::default().acts("E", acts).start().await;
+        milter.timeout = TIMEOUT;
+        filter(&[milter], CONTENT).await.runs.remove(0).result
+    };
+    let (patient, silent, busy) = tokio::join!(
+        slowly(packet(b'p', "")),
+        slowly(Vec::new()),
+        slowly(packet(b'h', "A\0a\0"))
+    );
+    assert_eq!(patient.unwrap(), Verdict::Accept);
+    assert!(matches!(silent, Err(Error::TimedOut(_))), "{silent:?}");
+    assert!(matches!(busy, Err(Error::TimedOut(_))), "{busy:?}");
+}
+
+#[tokio::test]
+async fn a_milter_that_reads_nothing_runs_out_of_time() {
+    let stalls = vec![
+        Act::Send(negotiation(6, 0xf_f080, b"")),
+        Act::Sleep(Duration::from_secs(60)),
+    ];
+    let (mut milter, _) = Script::default().acts("O", stalls).start().await;
+    milter.timeout = Duration::from_millis(300);
+    let filtered = filter(&[milter], &"a line\r\n".repeat(3_000_000)).await;
+    assert!(matches!(filtered.runs[0].result, Err(Error::TimedOut(_))));
+}

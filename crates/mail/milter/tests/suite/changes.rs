@@ -1,0 +1,111 @@
+//! Changes to a message.
+
+use bytes::Bytes;
+use milter::{Change, Message, Verdict};
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use crate::scripted::{Script, numbered, packet, text};
+
+async fn changed(content: &str, changes: &[Vec<u8>]) -> String {
+    let script = Script::default().on("E", &[changes.concat(), packet(b'c', "")]);
+    let (filtered, _) = script.play(content).await;
+    assert_eq!(filtered.verdict, Verdict::Accept, "{:?}", filtered.runs);
+    assert!(filtered.changed);
+    text(&filtered.message)
+}
+
+#[tokio::test]
+async fn fields_are_added_inserted_changed_and_deleted() {
+    let content = "A: 1\r\nB :x\r\n y\r\na: 2\r\nA: 3\r\n\r\nA: body\r\n";
+    let changes = [
+        packet(b'h', "Last\0one\ntwo\0"),
+        numbered(b'i', 0, "First\0f\0"),
+        numbered(b'm', 2, "A\0second\0"),
+        numbered(b'm', 1, "a\0\0"),
+        numbered(b'm', 9, "A\0\0"),
+        numbered(b'm', 1, "New\0n\0"),
+        numbered(b'i', 2, "C\0c\0"),
+    ];
+    assert_eq!(
+        changed(content, &changes).await,
+        "First: f\r\nB :x\r\n y\r\nC: c\r\nA: second\r\nA: 3\r\nLast: one\r\n\ttwo\r\nNew: n\r\n\r\nA: body\r\n"
+    );
+}
+
+#[tokio::test]
+async fn a_body_is_replaced_from_parts_or_from_one_large_packet() {
+    let parts = [packet(b'b', "a\r"), packet(b'b', "\nb\n.\nc\rd")];
+    let content = "X: y\r\n\r\nold\r\n";
+    let expected = "X: y\r\n\r\na\r\nb\r\n.\r\nc d\r\n";
+    assert_eq!(changed(content, &parts).await, expected);
+    let large = "a line\r\n".repeat(300_000);
+    assert!(changed(content, &[packet(b'b', &large)]).await == format!("X: y\r\n\r\n{large}"));
+}
+
+#[tokio::test]
+async fn text_without_a_header_stays_text() {
+    let added = changed(" indented\r\n", &[packet(b'h', "X\0y\0")]).await;
+    assert_eq!(added, "X: y\r\n\r\n indented\r\n");
+}
+
+#[tokio::test]
+async fn every_field_of_the_largest_header_can_be_deleted() {
+    let count = message::limits::HEADER_BYTES_MAX / "X:\r\n".len() - 1;
+    let content = format!("{}\r\n", "X:\r\n".repeat(count));
+    let unheard = crate::scripted::negotiation(6, 0x20, b"");
+    let deletions = (1..=count as u32).rev().map(|n| numbered(b'm', n, "X\0\0"));
+    let packets: Vec<_> = deletions.chain([packet(b'a', "")]).collect();
+    let script = Script::default().on("O", &[unheard]).on("E", &packets);
+    assert_eq!(text(&script.play(&content).await.0.message), "\r\n");
+}
+
+fn is_canonical(text: &str) -> bool {
+    !text.replace("\r\n", "").contains(['\r', '\n']) && text.ends_with("\r\n")
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 2000,
+        rng_seed: RngSeed::Fixed(6),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn values_cannot_inject_fields_or_bare_line_endings(value in "[\r\n \t.a:]{0,12}", body in "[\r\n.a]{0,12}") {
+        let add = Change::Insert { index: 0, name: "X".into(), value: value.into() };
+        let message = Message::new("Y: z\r\n\r\n".into()).apply(&[add, Change::Body(body.into())]).unwrap();
+        prop_assert!(is_canonical(&text(&message)));
+        prop_assert_eq!(&Message::new(text(&message).into()), &message);
+        let without = message.apply(&[Change::Delete { occurrence: 1, name: "X".into() }]).unwrap();
+        prop_assert_eq!(&without.header()[..], b"Y: z\r\n\r\n");
+    }
+
+    #[test]
+    fn header_changes_match_a_list_model(steps in vec((0..4_u8, 1..6_u32, "[ab]"), 1..20)) {
+        let mut list = vec!["a:x\r\n".to_owned(), "b:x\r\n".into(), "a:y\r\n".into()];
+        let message = Message::new(format!("{}\r\n", list.concat()).into());
+        let mut changes = Vec::new();
+        for (step, (kind, number, name)) in steps.into_iter().enumerate() {
+            let field = format!("{name}:{step}\r\n");
+            let found = (0..list.len()).filter(|at| list[*at].starts_with(&name)).nth(number as usize - 1);
+            match (kind, found) {
+                (0, _) | (2, None) => list.push(field),
+                (1, _) => list.insert(list.len().min(number as usize - 1), field),
+                (2, Some(at)) => list[at] = field,
+                (_, Some(at)) => drop(list.remove(at)),
+                (_, None) => {}
+            }
+            let (name, value) = (Bytes::from(name), Bytes::from(step.to_string()));
+            changes.push(match kind {
+                0 => Change::Add { name, value },
+                1 => Change::Insert { index: number - 1, name, value },
+                2 => Change::Replace { occurrence: number, name, value },
+                _ => Change::Delete { occurrence: number, name },
+            });
+        }
+        prop_assert_eq!(text(&message.apply(&changes).unwrap()), format!("{}\r\n", list.concat()));
+    }
+}

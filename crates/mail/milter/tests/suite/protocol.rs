@@ -1,0 +1,238 @@
+//! Tests for the packets sent to one milter and the handling of its responses.
+
+use bytes::Bytes;
+use message::Reply;
+use milter::limits::FIELD_BYTES_MAX;
+use milter::{Conversation, Message, Next, Verdict};
+use proptest::collection::vec;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+
+use crate::scripted::{CONTENT, Script, envelope, negotiation, numbered, packet, session, text};
+
+/// Returns the command letters of the received packets, excluding macros.
+fn steps(received: &[String]) -> String {
+    let letters = received.iter().filter_map(|packet| packet.chars().next());
+    letters.filter(|letter| *letter != 'D').collect()
+}
+
+#[tokio::test]
+async fn milter_receives_the_whole_session() {
+    let (filtered, received) = Script::default().play(CONTENT).await;
+    let expected = [
+        "O[0, 0, 0, 6, 0, 0, 1, 33, 0, 1f, ff, ff]",
+        "DCj|mx.example.org|v|Postroad|_|unknown [192.0.2.1]|{daemon_name}|smtp|{client_addr}|192.0.2.1|\
+         {client_port}|16706|{client_name}|unknown|{client_ptr}|unknown|",
+        "C[192.0.2.1]|4AB192.0.2.1|",
+        "DH{tls_version}|TLSv1.3|{cipher}|CIPHER|",
+        "Hc.example|",
+        "DMi|ID|{auth_authen}|ann|{auth_type}|PLAIN|{mail_addr}|a@example.com|{mail_host}|example.com|{mail_mailer}|smtp|",
+        "M<a@example.com>|",
+        "DRi|ID|{rcpt_addr}|b@example.org|{rcpt_host}|example.org|{rcpt_mailer}|smtp|",
+        "R<b@example.org>|",
+        "DRi|ID|{rcpt_addr}|c@example.org|{rcpt_host}|example.org|{rcpt_mailer}|smtp|",
+        "R<c@example.org>|",
+        "DTi|ID|",
+        "T",
+        "LFrom|a@example.com|",
+        "LSubject| two\n\tlines|",
+        "DNi|ID|",
+        "N",
+        "Bhello\r\n",
+        "DEi|ID|",
+        "E",
+        "Q",
+    ];
+    assert_eq!(received, expected);
+    assert_eq!(
+        (filtered.verdict, filtered.changed),
+        (Verdict::Accept, false)
+    );
+    assert_eq!(text(&filtered.message), CONTENT);
+}
+
+/// This must be a rejection, not a milter failure, which `onFailure: Accept` would let through.
+#[tokio::test]
+async fn a_field_that_fits_no_packet_is_refused() {
+    let content = |length: usize| format!("X:{}\r\n{CONTENT}", "a".repeat(length - 4));
+    let (filtered, _) = Script::default().play(&content(FIELD_BYTES_MAX)).await;
+    assert_eq!(filtered.verdict, Verdict::Accept);
+
+    let larger = content(FIELD_BYTES_MAX + 1);
+    let (filtered, received) = Script::default().play(&larger).await;
+    let text = "a header field has more than 65535 octets";
+    let reply = Reply::header_too_large().with_text(text.to_owned());
+    assert_eq!(filtered.verdict, Verdict::Refuse(reply));
+    assert_eq!(steps(&received), "OCHMRRTQ");
+
+    let without_fields = Script::default().on("O", &[negotiation(6, 0x20, b"")]);
+    let (filtered, _) = without_fields.play(&larger).await;
+    assert_eq!(filtered.verdict, Verdict::Accept);
+}
+
+#[tokio::test]
+async fn negotiation_leaves_steps_and_replies_out() {
+    let with = |version, options| Script::default().on("O", &[negotiation(version, options, b"")]);
+    assert_eq!(steps(&with(2, 0).play(CONTENT).await.1), "OCHMRRLLNBEQ");
+    let unwanted = [
+        (0x01, 'C'),
+        (0x02, 'H'),
+        (0x04, 'M'),
+        (0x08, 'R'),
+        (0x10, 'B'),
+        (0x20, 'L'),
+        (0x40, 'N'),
+        (0x200, 'T'),
+    ];
+    for (option, letter) in unwanted {
+        let (_, received) = with(6, option).play(CONTENT).await;
+        assert_eq!(steps(&received), "OCHMRRTLLNBEQ".replace(letter, ""));
+        assert!(
+            received
+                .iter()
+                .any(|packet| packet.contains("{auth_authen}"))
+        );
+    }
+    let unanswered = [
+        (0x80, "L"),
+        (0x1000, "C"),
+        (0x2000, "H"),
+        (0x4000, "M"),
+        (0x8000, "R"),
+        (0x1_0000, "T"),
+        (0x4_0000, "N"),
+        (0x8_0000, "B"),
+    ];
+    for (option, letter) in unanswered {
+        let script = with(6, option).on(letter, &[]).on("E", &[packet(b'd', "")]);
+        let (filtered, received) = script.play(CONTENT).await;
+        assert_eq!(steps(&received), "OCHMRRTLLNBEQ");
+        assert_eq!(filtered.verdict, Verdict::Discard);
+    }
+}
+
+#[tokio::test]
+async fn a_milter_gets_the_macros_that_it_asks_for() {
+    let asked = negotiation(6, 0, b"\0\0\0\x05{auth_authen}, {nothing} {j} {j}\0");
+    let (_, received) = Script::default().on("O", &[asked]).play(CONTENT).await;
+    assert!(received.contains(&"DE{auth_authen}|ann|{j}|mx.example.org|".into()));
+}
+
+#[tokio::test]
+async fn leading_space_option_is_honored() {
+    for (options, heard_as, added) in [
+        (0, "LFrom|a@example.com|", "X: y\r\n"),
+        (0x10_0000, "LFrom| a@example.com|", "X:y\r\n"),
+    ] {
+        let script = Script::default().on("O", &[negotiation(6, options, b"")]);
+        let script = script.on("E", &[numbered(b'i', 0, "X\0y\0"), packet(b'a', "")]);
+        let (filtered, received) = script.play(CONTENT).await;
+        assert!(received.contains(&heard_as.into()), "{received:?}");
+        assert_eq!(text(&filtered.message), format!("{added}{CONTENT}"));
+    }
+}
+
+#[tokio::test]
+async fn body_is_sent_in_packets_until_skip() {
+    let body = "a line\r\n".repeat(20_000);
+    let content = format!("X: a\0b\r\n\r\n{body}");
+    let (_, received) = Script::default().play(&content).await;
+    let parts: Vec<&str> = received
+        .iter()
+        .filter_map(|p| p.strip_prefix('B'))
+        .collect();
+    assert!(parts.len() == 3 && parts[0].len() == 65_535 && parts.concat() == body);
+    assert!(received.contains(&"LX|a b|".into()));
+    let skips = Script::default().on("B", &[packet(b's', "")]);
+    assert_eq!(steps(&skips.play(&content).await.1), "OCHMRRTLNBEQ");
+    assert_eq!(steps(&Script::default().play("").await.1), "OCHMRRTNEQ");
+}
+
+#[tokio::test]
+async fn a_verdict_may_come_at_any_step() {
+    for step in ["C", "H", "M", "T", "L", "N", "B", "E"] {
+        for (letter, verdict) in [
+            (b'a', Verdict::Accept),
+            (b'd', Verdict::Discard),
+            (b'r', Verdict::Refuse(Reply::filter_rejected())),
+            (b't', Verdict::Refuse(Reply::filter_deferred())),
+        ] {
+            let script = Script::default().on(step, &[packet(letter, "")]);
+            let (filtered, received) = script.play(CONTENT).await;
+            assert_eq!(filtered.verdict, verdict);
+            assert!(steps(&received).ends_with(&format!("{step}Q")));
+        }
+    }
+}
+
+async fn refusal(step: &'static str, milter_reply: &str) -> String {
+    let script = Script::default().on(step, &[packet(b'y', milter_reply)]);
+    match script.play(CONTENT).await.0.verdict {
+        Verdict::Refuse(reply) => String::from_utf8(reply.to_bytes()).unwrap(),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn custom_reply_is_sanitized_and_forwarded() {
+    for (milter_reply, received) in [
+        ("554 5.7.0 100%% spam\0", "554 5.7.0 100% spam\r\n"),
+        (
+            "451-4.3.2 a\r\n451 4.3.2 b\0",
+            "451-4.3.2 a\r\n451 4.3.2 b\r\n",
+        ),
+        ("550 4.1.1 ü\rx", "550 5.7.1 ?? x\r\n"),
+        ("550 no\n250 ok\0", "550-5.7.1 no\r\n550 5.7.1 ok\r\n"),
+        (
+            "450\0",
+            "450 4.7.1 deferred by a mail filter, try again later\r\n",
+        ),
+        ("5 no\0", "550 5.7.1 rejected by a mail filter\r\n"),
+    ] {
+        assert_eq!(refusal("E", milter_reply).await, received);
+    }
+}
+
+#[tokio::test]
+async fn one_refused_recipient_refuses_the_message_and_is_named() {
+    assert_eq!(
+        refusal("R<c@", "550 5.1.1 unknown\0").await,
+        "550 5.1.1 no recipient gets this message, because of <c@example.org>: unknown\r\n"
+    );
+}
+
+/// Feeds `input` in chunks of `piece` bytes and returns how the conversation ends, or `None` if it
+/// needs more input.
+fn ending(input: &[u8], piece: usize) -> Option<String> {
+    let (envelope, message) = (envelope(), Message::new(Bytes::from(CONTENT)));
+    let session = session(&envelope);
+    let mut conversation = Conversation::new(&session, &message, 100);
+    let mut pieces = input.chunks(piece);
+    loop {
+        match conversation.drain() {
+            Ok(Next::Write(_) | Next::Progress) => {}
+            Ok(Next::Read) => conversation.feed(pieces.next()?),
+            end => return Some(format!("{end:?}")),
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        cases: 2000,
+        rng_seed: RngSeed::Fixed(6),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn result_is_independent_of_chunking(
+        options in prop_oneof![Just(0xf_f080), 0..0x20_0000_u32],
+        packets in vec(("[Ocspadrtyqhimbe+x]", "[\\x00\\x00\\x015a\r\n]{0,12}"), 0..8),
+        piece in 1..20_usize,
+    ) {
+        let mut input = negotiation(6, options, b"");
+        input.extend(packets.iter().flat_map(|(letter, data)| packet(letter.as_bytes()[0], data)));
+        prop_assert_eq!(ending(&input, piece), ending(&input, input.len()));
+    }
+}

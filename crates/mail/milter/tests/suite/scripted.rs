@@ -1,0 +1,139 @@
+//! A scripted milter that records the packets it receives, and a sample SMTP session.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use message::{Envelope, Mailbox, ReversePath};
+use milter::{Address, ChainResult, Milter, OnFailure, SessionInfo};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+
+pub const CONTENT: &str = "From: a@example.com\r\nSubject:  two\r\n\tlines\r\n\r\nhello\r\n";
+/// Size limit of a replacement body in bytes.
+pub const BYTES_MAX: u64 = 4 << 20;
+
+pub fn packet(letter: u8, data: impl AsRef<[u8]>) -> Vec<u8> {
+    let length = data.as_ref().len() as u32 + 1;
+    [&length.to_be_bytes()[..], &[letter], data.as_ref()].concat()
+}
+
+/// A packet whose data begins with a number.
+pub fn numbered(letter: u8, number: u32, data: &str) -> Vec<u8> {
+    packet(letter, [&number.to_be_bytes(), data.as_bytes()].concat())
+}
+
+/// Builds a negotiation response that requests all actions, as rspamd does.
+pub fn negotiation(version: u32, options: u32, macros: &[u8]) -> Vec<u8> {
+    let numbers = [version, 0x1ff, options].map(u32::to_be_bytes).concat();
+    packet(b'O', [&numbers, macros].concat())
+}
+
+/// An action that the scripted milter takes in response to a packet.
+#[derive(Clone)]
+pub enum Act {
+    Send(Vec<u8>),
+    Sleep(Duration),
+    Close,
+}
+
+/// Actions keyed by a prefix of the recorded packet text. Other packets get "continue", and
+/// negotiation gets version 6.
+#[derive(Clone, Default)]
+pub struct Script(Vec<(&'static str, Vec<Act>)>);
+
+impl Script {
+    pub fn on(self, prefix: &'static str, packets: &[Vec<u8>]) -> Script {
+        self.acts(prefix, vec![Act::Send(packets.concat())])
+    }
+
+    pub fn acts(mut self, prefix: &'static str, acts: Vec<Act>) -> Script {
+        self.0.push((prefix, acts));
+        self
+    }
+
+    /// Listens on loopback for one connection. The task returns the received packets.
+    pub async fn start(self) -> (Milter, JoinHandle<Vec<String>>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let milter = milter_at(&listener.local_addr().unwrap().to_string());
+        let serve = async move { self.serve(listener.accept().await.unwrap().0).await };
+        (milter, tokio::spawn(serve))
+    }
+
+    /// Serves one connection. Returns each received packet as its letter and data, with `|` for
+    /// NUL.
+    pub async fn serve(self, mut socket: impl AsyncRead + AsyncWrite + Unpin) -> Vec<String> {
+        let mut received = Vec::new();
+        while let Ok(length) = socket.read_u32().await {
+            let mut data = vec![0; length as usize];
+            socket.read_exact(&mut data).await.unwrap();
+            let text = String::from_utf8_lossy(&data).replace('\0', "|");
+            let own = self.0.iter().find(|(begin, _)| text.starts_with(begin));
+            let acts = match (own, data[0]) {
+                (Some((_, acts)), _) => acts.clone(),
+                (None, b'O') => vec![Act::Send(negotiation(6, 0, b""))],
+                (None, b'D' | b'Q') => Vec::new(),
+                (None, _) => vec![Act::Send(packet(b'c', ""))],
+            };
+            received.push(match data[0] {
+                b'O' => format!("O{:x?}", &data[1..]),
+                _ => text,
+            });
+            for act in acts {
+                match act {
+                    Act::Send(bytes) if socket.write_all(&bytes).await.is_ok() => {}
+                    Act::Sleep(time) => tokio::time::sleep(time).await,
+                    Act::Send(_) | Act::Close => return received,
+                }
+            }
+        }
+        received
+    }
+
+    /// Filters one message through only this milter.
+    pub async fn play(self, content: &str) -> (ChainResult, Vec<String>) {
+        let (milter, task) = self.start().await;
+        let filtered = filter(&[milter], content).await;
+        (filtered, task.await.unwrap())
+    }
+}
+
+pub fn milter_at(address: &str) -> Milter {
+    Milter {
+        name: "one".into(),
+        address: Address::new(address),
+        on_failure: OnFailure::Defer,
+        timeout: Duration::from_secs(20),
+    }
+}
+
+pub fn envelope() -> Envelope {
+    let mut envelope = Envelope::new(ReversePath::parse("a@example.com", false).unwrap());
+    let recipients = ["b@example.org", "c@example.org"];
+    envelope.recipients = recipients.map(|r| Mailbox::parse(r, false).unwrap()).into();
+    envelope
+}
+
+pub fn session(envelope: &Envelope) -> SessionInfo<'_> {
+    SessionInfo {
+        hostname: "mx.example.org",
+        listener: "smtp",
+        queue_id: "ID",
+        // The port reads "AB".
+        client: "192.0.2.1:16706".parse().unwrap(),
+        client_name: None,
+        helo: "c.example",
+        tls: Some(("TLSv1.3", "CIPHER")),
+        login: Some(("ann", "PLAIN")),
+        envelope,
+    }
+}
+
+pub async fn filter(chain: &[Milter], content: &str) -> ChainResult {
+    let content = Bytes::from(content.to_owned());
+    milter::filter(chain, &session(&envelope()), content, BYTES_MAX).await
+}
+
+pub fn text(message: &milter::Message) -> String {
+    String::from_utf8([&message.header()[..], message.body()].concat()).unwrap()
+}

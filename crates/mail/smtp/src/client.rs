@@ -1,0 +1,477 @@
+//! The client side: input, answers, output, deadlines. Replies are judged in `replies`, a transaction's content and results
+//! are in `transaction`.
+//!
+//! ```text
+//! Talking ──► Idle ── Send ──► Talking ── 354 ──► Content ── last ──► AtDot ── Proceed ──► Talking
+//!    ▲         │ Quit                              │ Abort              │ Abort              │ Done
+//!    │         ▼                                   ▼                    ▼                    ▼
+//!    └─────► Closed ◄──────────────────────────────┴────────────────────┘                  Idle
+//! ```
+//!
+//! Before the first Idle may come STARTTLS (RFC 3207): Securing until the handshake is done, then EHLO again, for nothing of what
+//! was said in clear counts (section 4.2), least of all what came behind the reply to the command (CVE-2011-0411).
+//!
+//! With BDAT (RFC 3030, in `chunks`) Content follows the last reply to RCPT, and AtDot the reply to each chunk but the last.
+//!
+//! A login (RFC 4954) comes after that, and is in `auth`.
+//!
+//! Commands wait in one queue, replies that are on their way in another; with PIPELINING (RFC 2920) the whole queue of
+//! commands goes out at once, without it one by one. That is the only difference.
+//!
+//! # Diagnostics
+//! What a peer does wrong ends in an [`Outcome`] or a [`Failure`]; nothing it sends ends more than its own session.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::{Bytes, BytesMut};
+use message::code::report;
+use message::{EnhancedCode, Reply, ReplyError, ReplyParser};
+
+use crate::extension::Extensions;
+use crate::limits;
+use crate::line;
+
+mod auth;
+mod chunks;
+mod meaning;
+mod outcome;
+mod replies;
+mod transaction;
+mod types;
+
+use auth::Login;
+pub use meaning::{FailureScope, NextHop, reason, reason_from_reply};
+use transaction::ActiveTransaction;
+pub use types::{
+    Answer, Config, Failure, Outcome, Output, Question, RecipientOutcome, Stage, Timeouts, Tls,
+    Transaction, Verdict,
+};
+
+/// One SMTP session with a next hop.
+pub struct Session {
+    config: Arc<Config>,
+    state: ClientState,
+    /// The latest time passed in by the driver.
+    now: Instant,
+    deadline: Instant,
+    input: BytesMut,
+    parser: ReplyParser,
+    reply_lines: usize,
+    /// The first non-reply line since the last complete reply.
+    noise: Option<String>,
+    /// Commands that are still to be sent.
+    commands: VecDeque<Step>,
+    /// Steps that await a reply, in order.
+    expected: VecDeque<Step>,
+    output: Vec<u8>,
+    pending: VecDeque<Output>,
+    extensions: Extensions,
+    /// The connection is secured by TLS.
+    tls: bool,
+    login: Option<Login>,
+    current: Option<ActiveTransaction>,
+    /// Whether the next hop still has an abandoned transaction, which needs RSET.
+    needs_reset: bool,
+    /// See [`Session::pipelining_failed`].
+    pipelining_failed: bool,
+}
+
+/// Omits the output buffer, which may contain a password.
+impl fmt::Debug for Session {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("Session");
+        fields.field("state", &self.state).field("tls", &self.tls);
+        fields
+            .field("expected", &self.expected)
+            .finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ClientState {
+    /// Waiting for a reply.
+    AwaitingReply,
+    /// Waiting for the answer to [`Question::Next`].
+    Idle,
+    /// Waiting for the answer to [`Question::Body`].
+    Content,
+    /// Waiting for the answer to [`Question::ConfirmFinalDot`]. `output` is held back and sent with
+    /// the final dot.
+    AtDot,
+    /// The TLS handshake is in progress, and input is ignored.
+    TlsHandshake,
+    /// The session has ended.
+    Closed,
+}
+
+/// A protocol step that expects a reply. RCPT and LMTP's end of content carry the recipient's
+/// index.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Step {
+    Greeting,
+    Ehlo,
+    Helo,
+    StartTls,
+    Auth,
+    Reset,
+    Mail,
+    Rcpt(usize),
+    Data,
+    /// BDAT without LAST.
+    Chunk,
+    /// The end of content: the dot, or BDAT with LAST.
+    FinalDot,
+    FinalDotFor(usize),
+    /// The final dot of an empty message, sent when no recipient was accepted (RFC 2920 3.1).
+    LoneDot,
+    Quit,
+}
+
+impl Session {
+    /// Creates a session for a new connection, waiting for the greeting.
+    pub fn new(config: Arc<Config>, now: Instant) -> Session {
+        Session {
+            state: ClientState::AwaitingReply,
+            now,
+            deadline: now + config.timeouts.greeting,
+            config,
+            input: BytesMut::new(),
+            parser: ReplyParser::default(),
+            reply_lines: 0,
+            noise: None,
+            commands: VecDeque::new(),
+            expected: VecDeque::from([Step::Greeting]),
+            output: Vec::new(),
+            pending: VecDeque::new(),
+            extensions: Extensions::default(),
+            tls: false,
+            login: None,
+            current: None,
+            needs_reset: false,
+            pipelining_failed: false,
+        }
+    }
+
+    /// Creates a session for a connection with implicit TLS (RFC 8314 section 3), after its
+    /// handshake.
+    pub fn over_tls(config: Arc<Config>, now: Instant) -> Session {
+        Session {
+            tls: true,
+            ..Session::new(config, now)
+        }
+    }
+
+    /// Feeds received bytes to the session. The driver may keep feeding while it is still writing
+    /// and cannot drain; buffering is bounded.
+    pub fn feed(&mut self, bytes: Bytes, now: Instant) {
+        self.now = now;
+        if matches!(self.state, ClientState::Closed | ClientState::TlsHandshake) {
+            return;
+        }
+        self.input.extend_from_slice(&bytes);
+        // Parse now to bound the buffer. Expected replies are consumed, and an unsolicited one ends
+        // the session.
+        if self.input.len() > limits::REPLY_INPUT_BYTES_MAX {
+            while self.step() {}
+        }
+    }
+
+    /// Reports that the connection was closed or failed, with a human-readable `reason`. Input that
+    /// was already fed is processed first.
+    pub fn connection_lost(&mut self, reason: &str, now: Instant) {
+        self.now = now;
+        while self.step() {}
+        self.fail_without_reply(
+            report::BAD_CONNECTION,
+            format!("connection lost {}: {reason}", self.stage().during()),
+        );
+    }
+
+    /// Delivers the driver's answer to the pending question. Ignored if it matches no pending
+    /// question.
+    pub fn answer(&mut self, answer: Answer, now: Instant) {
+        self.now = now;
+        // Process buffered replies first: a rejection during content ends the transfer.
+        while matches!(self.state, ClientState::Content | ClientState::AtDot) && self.step() {}
+        match (self.state, answer) {
+            (ClientState::Idle, Answer::Send(transaction)) => self.begin(*transaction),
+            (ClientState::Idle, Answer::Quit) => {
+                self.commands.push_back(Step::Quit);
+                self.state = ClientState::AwaitingReply;
+                self.send_commands();
+            }
+            (ClientState::Content, Answer::Body { bytes, last }) => self.content(bytes, last),
+            (ClientState::AtDot, Answer::Proceed) => self.final_dot(),
+            (ClientState::TlsHandshake, Answer::Secured) => self.tls_established(),
+            (ClientState::Content | ClientState::AtDot, Answer::Abort) => {
+                self.output.clear();
+                self.fail_without_reply(
+                    report::BAD_CONNECTION,
+                    "given up before the end of content".into(),
+                );
+            }
+            _ => {}
+        }
+    }
+
+    /// Advances the clock, and ends the session if its deadline has passed.
+    pub fn tick(&mut self, now: Instant) {
+        self.now = now;
+        if now >= self.deadline && !matches!(self.state, ClientState::Idle | ClientState::Closed) {
+            self.output.clear();
+            // A timeout on the first command or during content indicates a slow server, not broken
+            // pipelining.
+            let is_slow = matches!(self.stage(), Stage::Mail | Stage::Body);
+            self.pipelining_failed = self.awaits_multiple_replies() && !is_slow;
+            self.fail_without_reply(
+                report::BAD_CONNECTION,
+                format!("timed out {}", self.stage().during()),
+            );
+        }
+    }
+
+    /// Returns the next action for the driver.
+    pub fn drain(&mut self) -> Output {
+        loop {
+            if let Some(output) = self.pending.pop_front() {
+                return output;
+            }
+            if !self.step() {
+                break;
+            }
+        }
+        if self.state != ClientState::AtDot {
+            self.flush();
+        }
+        match (self.pending.pop_front(), self.state) {
+            (Some(output), _) => output,
+            (None, ClientState::Closed) => Output::Close,
+            (None, ClientState::Idle) => Output::Wait(self.now + IDLE_WAIT),
+            (None, _) => Output::Wait(self.deadline),
+        }
+    }
+
+    /// Returns the extensions advertised in the EHLO reply.
+    pub fn extensions(&self) -> &Extensions {
+        &self.extensions
+    }
+
+    /// Whether the connection is secured by TLS.
+    pub fn is_secured(&self) -> bool {
+        self.tls
+    }
+
+    /// Returns whether pipelined commands got a timeout or a malformed line instead of their
+    /// replies. A next hop with broken PIPELINING can be retried without it.
+    pub fn pipelining_failed(&self) -> bool {
+        self.pipelining_failed
+    }
+
+    /// Whether the session waits for a transaction.
+    pub fn is_idle(&self) -> bool {
+        self.state == ClientState::Idle
+    }
+
+    /// Returns whether the session has ended. Nothing more is read, and pending writes no longer
+    /// matter.
+    pub fn is_closed(&self) -> bool {
+        self.state == ClientState::Closed
+    }
+
+    /// Processes one line of input. Returns false if there is none.
+    fn step(&mut self) -> bool {
+        if self.state == ClientState::Closed {
+            return false;
+        }
+        let max = match self.expected.front() {
+            Some(Step::Auth) => limits::AUTH_LINE_BYTES_MAX,
+            _ => limits::REPLY_LINE_BYTES_MAX,
+        };
+        let line = match line::take_lenient(&mut self.input, max) {
+            Ok(None) => return false,
+            Ok(Some(line)) => line,
+            Err(_) => {
+                self.malformed("a reply line has no end");
+                return true;
+            }
+        };
+        self.reply_lines += 1;
+        if self.reply_lines > limits::REPLY_LINES_MAX {
+            self.malformed("a reply has no end");
+            return true;
+        }
+        match self.parser.push(&line) {
+            Ok(None) => {}
+            Ok(Some(reply)) => {
+                self.reply_lines = 0;
+                self.noise = None;
+                self.reply(reply);
+            }
+            // With at most one reply outstanding, replies cannot be mismatched, so non-reply lines
+            // are skipped.
+            Err(ReplyError::NotAReply)
+                if !self.awaits_multiple_replies() || line.trim_ascii().is_empty() =>
+            {
+                self.record_non_reply_line(line.trim_ascii());
+            }
+            Err(error) => self.malformed(&error.to_string()),
+        }
+        true
+    }
+
+    /// The start of the first line since the last reply that was not SMTP, escaped. For the
+    /// administrator's log only.
+    pub fn noise(&self) -> Option<&str> {
+        self.noise.as_deref()
+    }
+
+    /// Records a non-reply line, such as a warning, banner or another protocol. Shortens the
+    /// greeting timeout, because a real greeting would follow soon.
+    fn record_non_reply_line(&mut self, line: &[u8]) {
+        if self.noise.is_none() && !line.is_empty() {
+            let line = String::from_utf8_lossy(&line[..line.len().min(NOISE_BYTES_SHOWN)]);
+            self.noise = Some(line.escape_debug().to_string());
+            if self.stage() == Stage::Greeting {
+                self.deadline = self.deadline.min(self.now + limits::NOISE_TIMEOUT);
+            }
+        }
+    }
+
+    /// Returns whether more than one pipelined command awaits a reply.
+    fn awaits_multiple_replies(&self) -> bool {
+        self.extensions.pipelining && self.current.is_some() && self.expected.len() > 1
+    }
+
+    fn malformed(&mut self, what: &str) {
+        self.pipelining_failed = self.awaits_multiple_replies();
+        self.fail_without_reply(
+            report::PROTOCOL,
+            format!("{what}, {}", self.stage().during()),
+        );
+    }
+
+    /// Sends queued commands once no reply is outstanding: all of them with PIPELINING, otherwise
+    /// one.
+    fn send_commands(&mut self) {
+        let at_once = if self.extensions.pipelining {
+            self.commands.len()
+        } else {
+            1
+        };
+        if self.expected.is_empty() {
+            for step in self
+                .commands
+                .drain(..at_once.min(self.commands.len()))
+                .collect::<Vec<_>>()
+            {
+                self.command(step).write_to(&mut self.output);
+                self.expected.push_back(step);
+            }
+            self.await_reply();
+        }
+    }
+
+    /// Starts the timeout for the next expected reply.
+    fn await_reply(&mut self) {
+        let timeouts = &self.config.timeouts;
+        let time = match self.expected.front() {
+            None => return,
+            Some(Step::Greeting) => timeouts.greeting,
+            Some(Step::Ehlo | Step::Helo | Step::StartTls | Step::Auth | Step::Reset) => {
+                timeouts.hello
+            }
+            Some(Step::Mail) => timeouts.mail,
+            Some(Step::Rcpt(_)) => timeouts.rcpt,
+            Some(Step::Data) => timeouts.data,
+            // The chunk may not have been written yet.
+            Some(Step::Chunk) => timeouts.block + timeouts.data,
+            Some(Step::FinalDot | Step::FinalDotFor(_) | Step::LoneDot) => timeouts.final_dot,
+            Some(Step::Quit) => timeouts.quit,
+        };
+        self.deadline = self.now + time;
+    }
+
+    /// Returns the current stage of the session.
+    fn stage(&self) -> Stage {
+        match (self.expected.front(), self.state) {
+            (Some(Step::Greeting), _) => Stage::Greeting,
+            (Some(Step::Ehlo | Step::Helo), _) => Stage::Hello,
+            (Some(Step::StartTls), _) | (None, ClientState::TlsHandshake) => Stage::StartTls,
+            (Some(Step::Auth), _) => Stage::Auth,
+            (Some(Step::Reset | Step::Mail), _) => Stage::Mail,
+            (Some(Step::Rcpt(_)), _) => Stage::Rcpt,
+            (Some(Step::Data), _) => Stage::Data,
+            (Some(Step::Chunk), _) => Stage::Body,
+            (Some(Step::FinalDot | Step::FinalDotFor(_) | Step::LoneDot), _) => Stage::FinalDot,
+            (Some(Step::Quit), _) => Stage::Quit,
+            (None, ClientState::Content | ClientState::AtDot) => Stage::Body,
+            (None, _) => Stage::Idle,
+        }
+    }
+
+    /// Ends the session with a failure that has no reply from the next hop.
+    fn fail_without_reply(&mut self, enhanced: EnhancedCode, mut text: String) {
+        if self.state == ClientState::Closed {
+            return;
+        }
+        let stage = self.stage();
+        // Do not quote the line: tenants see this text, and may have pointed the relay at any
+        // service.
+        if self.noise.is_some() {
+            text += "; it sent a line that is not SMTP";
+        }
+        self.end(Failure {
+            stage,
+            verdict: Verdict::Deferred,
+            scope: FailureScope::Session,
+            reply: None,
+            enhanced,
+            text,
+        });
+    }
+
+    /// Builds a failure from the next hop's reply.
+    fn failure_from_reply(&self, reply: Reply, stage: Stage) -> Failure {
+        Failure::from_reply(reply, stage, self.config.next_hop)
+    }
+
+    /// Ends the session, reporting `failure` for the current transaction or, without one, for the
+    /// session.
+    fn end(&mut self, failure: Failure) {
+        let failure = self.take_login_refusal().unwrap_or(failure);
+        if let Some(current) = self.current.take() {
+            self.pending
+                .push_back(Output::Done(current.abort(&failure)));
+        } else if failure.stage != Stage::Quit {
+            self.pending.push_back(Output::Broken(failure));
+        }
+        self.close();
+    }
+
+    fn close(&mut self) {
+        self.commands.clear();
+        self.expected.clear();
+        self.input.clear();
+        // Drop pending questions, or the driver would answer and wait for an outcome that never
+        // comes.
+        self.pending
+            .retain(|output| !matches!(output, Output::Ask(_)));
+        self.state = ClientState::Closed;
+    }
+
+    fn flush(&mut self) {
+        if !self.output.is_empty() {
+            let output = std::mem::take(&mut self.output);
+            self.pending.push_back(Output::Write(Bytes::from(output)));
+        }
+    }
+}
+
+/// Maximum bytes of a non-reply line that are logged.
+const NOISE_BYTES_SHOWN: usize = 80;
+
+/// Tick interval while idle. The driver decides how long to keep the connection.
+const IDLE_WAIT: Duration = Duration::from_secs(300);

@@ -1,0 +1,139 @@
+//! Sends content with BDAT (RFC 3030 section 2). Chunks are pipelined with each other (section
+//! 4.2), but not with the envelope.
+//!
+//! **Invariant:** LAST is written only after [`Answer::Proceed`](crate::client::Answer::Proceed),
+//! which is requested only once the next hop has accepted every earlier chunk. So no message
+//! completes with a missing chunk, and the reply after LAST belongs to it.
+
+use std::io::Write;
+
+use bytes::Bytes;
+use message::Reply;
+
+use crate::client::types::{Output, Question, Stage};
+use crate::client::{ClientState, Session, Step};
+use crate::dot::Encoder;
+use crate::limits;
+
+/// Maximum length of a BDAT command in bytes.
+const COMMAND_BYTES_MAX: usize = "BDAT 18446744073709551615 LAST\r\n".len();
+
+/// Content buffered for the next BDAT chunk.
+#[derive(Debug, Default)]
+pub(super) struct ChunkBuffer {
+    pieces: Vec<Bytes>,
+    size: usize,
+    /// Tracks whether the last line is terminated. No dot-stuffing is applied.
+    lines: Encoder,
+}
+
+impl ChunkBuffer {
+    fn push(&mut self, piece: Bytes) {
+        self.lines.pass(&piece);
+        self.size += piece.len();
+        if !piece.is_empty() {
+            self.pieces.push(piece);
+        }
+    }
+
+    /// Terminates the last line, so that the content is the same as with DATA.
+    fn finish_line(&mut self) {
+        let mut end = Vec::new();
+        self.lines.finish_line(&mut end);
+        self.push(end.into());
+    }
+
+    /// Writes the chunk that completes the message.
+    pub(super) fn write_last(&mut self, out: &mut Vec<u8>) {
+        out.reserve(COMMAND_BYTES_MAX + self.size);
+        // Writing to a `Vec` cannot fail.
+        let _ = write!(out, "BDAT {} LAST\r\n", self.size);
+        for piece in self.pieces.drain(..) {
+            out.extend_from_slice(&piece);
+        }
+    }
+}
+
+impl Session {
+    /// Returns whether content is sent with BDAT. Requires PIPELINING; otherwise each chunk would
+    /// wait for a reply, whereas DATA streams.
+    pub fn uses_chunks(&self) -> bool {
+        let allowed = self.config.chunking && !self.config.lmtp;
+        allowed && self.extensions.chunking && self.extensions.pipelining
+    }
+
+    fn chunk_buffer(&mut self) -> Option<&mut ChunkBuffer> {
+        self.current.as_mut()?.chunks.as_mut()
+    }
+
+    /// A piece of content, see `Answer::Body`.
+    pub(super) fn chunk_content(&mut self, bytes: Bytes, last: bool) {
+        let Some(held) = self.chunk_buffer() else {
+            return;
+        };
+        held.push(bytes);
+        if last {
+            held.finish_line();
+        }
+        if held.size > limits::LAST_CHUNK_BYTES_MAX {
+            let size = std::mem::take(&mut held.size);
+            let pieces = std::mem::take(&mut held.pieces);
+            self.send_chunk(size, pieces);
+        }
+        match last {
+            true => self.await_chunks(),
+            false => self.ask_content(),
+        }
+    }
+
+    fn send_chunk(&mut self, size: usize, pieces: Vec<Bytes>) {
+        let _ = write!(self.output, "BDAT {size}\r\n");
+        for piece in pieces {
+            if piece.len() > limits::GATHERED_CONTENT_BYTES_MAX {
+                self.flush();
+                self.pending.push_back(Output::Write(piece));
+            } else {
+                self.output.extend_from_slice(&piece);
+            }
+        }
+        self.flush();
+        self.expected.push_back(Step::Chunk);
+    }
+
+    /// After the last content, waits for outstanding chunk replies and then asks to send LAST.
+    fn await_chunks(&mut self) {
+        if self.expected.is_empty() {
+            self.state = ClientState::AtDot;
+            self.deadline = self.now + self.config.timeouts.block;
+            return self
+                .pending
+                .push_back(Output::Ask(Question::ConfirmFinalDot));
+        }
+        self.state = ClientState::AwaitingReply;
+        self.await_reply();
+    }
+
+    /// The reply to a chunk that is not the last.
+    pub(super) fn chunk_reply(&mut self, reply: Reply) {
+        if !reply.is_success() {
+            // RFC 3030 section 2: send no further chunk. End the session, as for a rejection during
+            // DATA.
+            self.pending
+                .retain(|output| !matches!(output, Output::Write(_)));
+            return self.end(self.failure_from_reply(reply, Stage::Body));
+        }
+        if self.state == ClientState::AwaitingReply {
+            self.await_chunks();
+        }
+    }
+
+    /// Returns whether the reply rejects the BDAT command rather than the message (RFC 5321 4.2.1,
+    /// x0z). This happens when a firewall or proxy forwards CHUNKING but does not understand BDAT.
+    /// It then reads content as commands, so the session ends and the message is deferred; the
+    /// driver may retry with DATA.
+    pub(super) fn bdat_is_unknown(&mut self, step: Step, reply: &Reply) -> bool {
+        matches!(step, Step::Chunk | Step::FinalDot)
+            && matches!(reply.code, 500..=504)
+            && self.chunk_buffer().is_some()
+    }
+}

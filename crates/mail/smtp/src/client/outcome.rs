@@ -1,0 +1,109 @@
+//! Converts replies into per-recipient outcomes. Classification is in `meaning`.
+
+use message::code::report;
+use message::{EnhancedCode, Reply};
+
+use crate::client::meaning::{FailureScope, NextHop};
+use crate::client::types::{Failure, RecipientOutcome, Stage, Verdict};
+
+impl Stage {
+    /// Returns a phrase for error messages that describes this stage, such as "after MAIL".
+    pub fn during(self) -> &'static str {
+        match self {
+            Stage::Greeting => "before the greeting",
+            Stage::Hello => "after EHLO",
+            Stage::StartTls => "while TLS was set up",
+            Stage::Auth => "while we logged in",
+            Stage::Idle => "while the connection stood idle",
+            Stage::Mail => "after MAIL",
+            Stage::Rcpt => "after RCPT",
+            Stage::Data => "after DATA",
+            Stage::Body => "while content was sent",
+            Stage::FinalDot => "after the end of content (it may have been delivered)",
+            Stage::Quit => "after QUIT",
+        }
+    }
+}
+
+impl Verdict {
+    /// A 5xx reply about the message fails permanently (RFC 5321 4.2.1). Every other rejection is
+    /// retried.
+    fn from_rejection(reply: &Reply, about: FailureScope) -> Verdict {
+        match reply.is_permanent() && about == FailureScope::Message {
+            true => Verdict::Failed,
+            false => Verdict::Deferred,
+        }
+    }
+
+    /// Returns the reply's enhanced code with its class set from the verdict, because class 5 on
+    /// deferred mail would signal a permanent failure (RFC 3463 section 2). Defaults to X.0.0
+    /// (section 3.1: undefined).
+    fn enhanced(self, reply: &Reply, stage: Stage) -> EnhancedCode {
+        let class = match self {
+            Verdict::Delivered => 2,
+            Verdict::Deferred => 4,
+            Verdict::Failed => 5,
+        };
+        // Ignore a success code unless the message was delivered.
+        match reply.enhanced.filter(|code| code.class != 2 || class == 2) {
+            Some(code) => EnhancedCode { class, ..code },
+            None if stage == Stage::Greeting => report::NOT_ACCEPTING,
+            None => EnhancedCode::new(class, 0, 0),
+        }
+    }
+}
+
+impl Failure {
+    /// Builds a failure by classifying the next hop's reply.
+    pub(super) fn from_reply(reply: Reply, stage: Stage, hop: NextHop) -> Failure {
+        let about = match reply.is_success() {
+            true => FailureScope::Session,
+            false => FailureScope::classify(&reply, stage, hop),
+        };
+        Failure::with_scope(reply, stage, about)
+    }
+
+    /// Builds a failure from a reply whose scope is already known.
+    pub(super) fn with_scope(reply: Reply, stage: Stage, about: FailureScope) -> Failure {
+        let verdict = Verdict::from_rejection(&reply, about);
+        Failure {
+            stage,
+            verdict,
+            scope: about,
+            enhanced: verdict.enhanced(&reply, stage),
+            text: reply.text.replace('\n', " "),
+            reply: Some(reply),
+        }
+    }
+
+    /// Converts the failure into an outcome for one recipient.
+    pub(super) fn outcome(&self, ambiguous: bool) -> RecipientOutcome {
+        RecipientOutcome {
+            verdict: self.verdict,
+            scope: self.scope,
+            reply: self.reply.clone(),
+            enhanced: self.enhanced,
+            text: self.text.clone(),
+            stage: self.stage,
+            ambiguous,
+        }
+    }
+}
+
+impl RecipientOutcome {
+    /// Builds a recipient's outcome from a reply.
+    pub(super) fn from_reply(reply: &Reply, stage: Stage, hop: NextHop) -> RecipientOutcome {
+        if !reply.is_success() {
+            return Failure::from_reply(reply.clone(), stage, hop).outcome(false);
+        }
+        RecipientOutcome {
+            verdict: Verdict::Delivered,
+            scope: FailureScope::Message,
+            enhanced: Verdict::Delivered.enhanced(reply, stage),
+            text: reply.text.replace('\n', " "),
+            reply: Some(reply.clone()),
+            stage,
+            ambiguous: false,
+        }
+    }
+}

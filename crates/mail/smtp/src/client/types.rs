@@ -1,0 +1,259 @@
+//! Config, input and output types of the client session.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use message::{EnhancedCode, Envelope, Host, Reply};
+use sasl::client::{Credentials, MechanismSelection};
+
+use crate::client::meaning::{FailureScope, NextHop};
+use crate::limits;
+
+/// Settings for one client connection.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The host name sent in EHLO.
+    pub host: Host,
+    /// How the next hop was chosen. Some rejections are classified differently for configured
+    /// servers.
+    pub next_hop: NextHop,
+    /// LMTP (RFC 2033): LHLO, and a reply per recipient after the final dot.
+    pub lmtp: bool,
+    /// Use PIPELINING (RFC 2920) where it is offered.
+    pub pipelining: bool,
+    /// Use BDAT (RFC 3030) where CHUNKING is offered and PIPELINING is used; never with LMTP.
+    pub chunking: bool,
+    /// Whether STARTTLS is used.
+    pub tls: Tls,
+    /// Credentials for logging in before the first message. Sent only over TLS; the driver must
+    /// verify the certificate.
+    pub login: Option<Credentials>,
+    /// Which mechanisms the login may use.
+    pub mechanisms: MechanismSelection,
+    /// Random login nonce, unique per connection. Printable ASCII without a comma.
+    pub nonce: String,
+    /// This relay's loop marker. The session ends if the server presents it, because looped mail
+    /// would gain the permissions of the relay's own address.
+    pub own_mark: Option<message::RelayMark>,
+    /// How long each step may take.
+    pub timeouts: Timeouts,
+}
+
+/// Whether STARTTLS (RFC 3207) is used.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Tls {
+    /// Never.
+    #[default]
+    Off,
+    /// Use TLS if offered. Continue in plaintext if the next hop then rejects STARTTLS.
+    Opportunistic,
+    /// Send no mail without TLS.
+    Required,
+}
+
+impl Config {
+    /// Creates an SMTP config with the timeouts of RFC 5321.
+    pub fn new(host: Host) -> Config {
+        Config {
+            host,
+            next_hop: NextHop::default(),
+            lmtp: false,
+            pipelining: true,
+            chunking: false,
+            tls: Tls::Off,
+            login: None,
+            mechanisms: MechanismSelection::Any,
+            nonce: String::new(),
+            own_mark: None,
+            timeouts: Timeouts::default(),
+        }
+    }
+}
+
+/// Timeouts for each step (RFC 5321 4.5.3.2). The defaults are the RFC's minimums.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Timeouts {
+    /// Timeout for the greeting.
+    pub greeting: Duration,
+    /// Timeout for the reply to EHLO, HELO, RSET and each AUTH step.
+    pub hello: Duration,
+    /// Timeout for the reply to MAIL.
+    pub mail: Duration,
+    /// Timeout for the reply to each RCPT.
+    pub rcpt: Duration,
+    /// Timeout for the reply to DATA.
+    pub data: Duration,
+    /// Timeout for each block of content, from the driver's answer to the next question.
+    pub block: Duration,
+    /// Timeout for the reply to the final dot.
+    pub final_dot: Duration,
+    /// Timeout for the reply to QUIT.
+    pub quit: Duration,
+}
+
+impl Default for Timeouts {
+    fn default() -> Timeouts {
+        Timeouts {
+            greeting: limits::GREETING_TIMEOUT,
+            hello: limits::HELLO_TIMEOUT,
+            mail: limits::MAIL_TIMEOUT,
+            rcpt: limits::RCPT_TIMEOUT,
+            data: limits::DATA_TIMEOUT,
+            block: limits::BLOCK_TIMEOUT,
+            final_dot: limits::FINAL_DOT_TIMEOUT,
+            quit: limits::QUIT_TIMEOUT,
+        }
+    }
+}
+
+/// A message to be sent.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Transaction {
+    /// The envelope, with at least one recipient. `eight_bit` and `smtputf8` describe the content,
+    /// and are declared if the next hop supports them.
+    pub envelope: Envelope,
+    /// Content size in bytes before dot-stuffing. Declared with SIZE if offered.
+    pub size: u64,
+}
+
+/// An action for the driver, which calls `drain` until it gets [`Output::Wait`] or
+/// [`Output::Close`].
+#[derive(Clone, PartialEq, Debug)]
+pub enum Output {
+    /// Write these bytes to the connection.
+    Write(Bytes),
+    /// Answer with [`super::Session::answer`], at any later time.
+    Ask(Question),
+    /// The transaction's outcome. [`Question::Next`] or [`Output::Close`] follows.
+    Done(Outcome),
+    /// The session failed outside a transaction, so pending mail was not attempted.
+    Broken(Failure),
+    /// Start the TLS handshake, then report success with [`Answer::Secured`] or failure with
+    /// [`super::Session::connection_lost`]. The driver must discard any buffered plaintext input,
+    /// as the session does.
+    StartTls,
+    /// Wait for input, an answer, or this deadline.
+    Wait(Instant),
+    /// Close the connection.
+    Close,
+}
+
+/// A request from the client session to its driver.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Question {
+    /// The session is ready for a transaction; answer [`Answer::Send`] or [`Answer::Quit`]. The
+    /// driver may leave this pending to keep the connection idle, and the peer may close it
+    /// meanwhile.
+    Next,
+    /// The next piece of content: [`Answer::Body`] or [`Answer::Abort`].
+    Body,
+    /// Asks for permission to send the final dot. After [`Answer::Proceed`] the next hop may accept
+    /// the message, so record that first. [`Answer::Abort`] closes without the dot. With BDAT, the
+    /// LAST chunk takes the place of the dot, here and in [`Stage::FinalDot`].
+    ConfirmFinalDot,
+}
+
+/// The driver's response to the client session.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Answer {
+    /// Answers [`Question::Next`] by starting a transaction.
+    Send(Box<Transaction>),
+    /// Answers [`Question::Next`] by sending QUIT and closing.
+    Quit,
+    /// Answers [`Question::Body`] with content.
+    Body {
+        /// Content with CRLF line ends, not dot-stuffed; pieces may end anywhere.
+        bytes: Bytes,
+        /// Whether this is the end of the content.
+        last: bool,
+    },
+    /// Answers [`Question::ConfirmFinalDot`] by sending the final dot.
+    Proceed,
+    /// Answers [`Question::Body`] or [`Question::ConfirmFinalDot`] by closing without the final
+    /// dot. The server then discards the incomplete message (RFC 5321 4.1.1.10).
+    Abort,
+    /// Answers [`Output::StartTls`]: the handshake succeeded.
+    Secured,
+}
+
+/// The result of a transaction.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Outcome {
+    /// One outcome per recipient, in envelope order.
+    pub recipients: Vec<RecipientOutcome>,
+}
+
+/// The result of a transaction for one recipient.
+#[derive(Clone, PartialEq, Debug)]
+pub struct RecipientOutcome {
+    /// Whether the recipient was delivered, deferred or failed.
+    pub verdict: Verdict,
+    /// What a rejection applies to. Without a reply, this is the session, or the message if it was
+    /// not attempted.
+    pub scope: FailureScope,
+    /// The next hop's reply, or `None` if there was none or the command was not sent.
+    pub reply: Option<Reply>,
+    /// The next hop's enhanced code, or a locally chosen one.
+    pub enhanced: EnhancedCode,
+    /// The reply text, or a human-readable description of the failure.
+    pub text: String,
+    /// The stage at which the outcome was decided.
+    pub stage: Stage,
+    /// The connection was lost after the final dot: the next hop may have taken the message.
+    pub ambiguous: bool,
+}
+
+/// The delivery result for a recipient.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Verdict {
+    /// The next hop accepted the message.
+    Delivered,
+    /// Delivery failed temporarily and will be retried.
+    Deferred,
+    /// Delivery failed permanently.
+    Failed,
+}
+
+/// The stages of an SMTP client session.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Stage {
+    /// Up to and including the greeting.
+    Greeting,
+    /// EHLO, HELO, LHLO.
+    Hello,
+    /// STARTTLS and the handshake, including when required TLS is unavailable.
+    StartTls,
+    /// AUTH, including when a configured login is not possible.
+    Auth,
+    /// Between transactions.
+    Idle,
+    /// MAIL and its preconditions (SIZE, 8BITMIME, SMTPUTF8).
+    Mail,
+    /// RCPT.
+    Rcpt,
+    /// DATA, until its 354.
+    Data,
+    /// Content.
+    Body,
+    /// After the final dot.
+    FinalDot,
+    /// QUIT.
+    Quit,
+}
+
+/// Why a session ended.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Failure {
+    /// The stage at which the session failed.
+    pub stage: Stage,
+    /// [`Verdict::Failed`] after a 5xx reply about the message, otherwise [`Verdict::Deferred`].
+    pub verdict: Verdict,
+    /// What the failure applies to.
+    pub scope: FailureScope,
+    /// The next hop's reply, if any.
+    pub reply: Option<Reply>,
+    /// The next hop's enhanced code, or a locally chosen one.
+    pub enhanced: EnhancedCode,
+    /// The reply text, or a human-readable description of the failure.
+    pub text: String,
+}

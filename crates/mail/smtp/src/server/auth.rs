@@ -1,0 +1,178 @@
+//! Logins (RFC 4954): the AUTH command, and the lines that follow it.
+//!
+//! ```text
+//! Command ── AUTH ──► Asking ── accepted, refused ──► Command
+//!                      ▲   │ a challenge: 334
+//!             response │   ▼
+//!                    LoggingIn ── "*", too slow ──► Command, Closed
+//! ```
+//!
+//! **Invariant:** what a client sends to log in stands in no log: a refusal names the mechanism only.
+
+use std::fmt;
+
+use message::Reply;
+use sasl::server::{Exchange, Step};
+use sasl::{Mechanism, Secret, line};
+
+use crate::limits;
+use crate::server::{Answer, PendingCommand, Question, ServerState, Session, StartTls};
+
+/// An AUTH exchange in progress.
+pub(super) struct Login {
+    exchange: Exchange,
+    /// The rejection to send after the client acknowledges the OAuth error challenge.
+    refusal: Option<Reply>,
+}
+
+/// Omits the user name, because users sometimes enter their password there.
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Login({})", self.exchange.mechanism())
+    }
+}
+
+impl Session {
+    /// Returns whether the client has logged in. STARTTLS resets this.
+    pub fn is_authenticated(&self) -> bool {
+        self.authenticated
+    }
+
+    /// Returns the mechanism in use while [`Question::Login`] is pending.
+    pub fn login_with(&self) -> Option<Mechanism> {
+        match &self.state {
+            ServerState::AwaitingDecision(PendingCommand::Login(login)) => {
+                Some(login.exchange.mechanism())
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the mechanisms that are usable on this connection, for the EHLO reply. They stay
+    /// advertised after login, because some clients check for them and treat a 503 to AUTH as
+    /// success.
+    pub(super) fn mechanisms(&self) -> &[Mechanism] {
+        let in_clear =
+            self.config.auth.allow_plaintext && self.config.starttls != StartTls::Required;
+        match self.tls || in_clear {
+            true => &self.config.auth.mechanisms,
+            false => &[],
+        }
+    }
+
+    /// Returns the length limit of the next line in bytes, including CRLF.
+    pub(super) fn line_bytes_max(&self) -> usize {
+        let verb = self.input.get(..5).unwrap_or_default();
+        let is_login =
+            matches!(self.state, ServerState::LoggingIn(_)) || verb.eq_ignore_ascii_case(b"AUTH ");
+        match is_login {
+            true => limits::AUTH_LINE_BYTES_MAX,
+            false => limits::COMMAND_LINE_BYTES_MAX,
+        }
+    }
+
+    /// Returns the reply that rejects MAIL if a login is required first.
+    pub(super) fn login_required_reply(&self) -> Option<Reply> {
+        if !self.config.auth.required || self.authenticated {
+            return None;
+        }
+        let tls_first = self.mechanisms().is_empty() && self.config.starttls != StartTls::Off;
+        Some(match tls_first && !self.tls {
+            true => Reply::starttls_required(),
+            false => Reply::auth_required(),
+        })
+    }
+
+    pub(super) fn auth(&mut self, mechanism: &str, initial: Option<&Secret>) {
+        if self.config.auth.mechanisms.is_empty() {
+            return self.refuse(Reply::not_implemented());
+        }
+        // RFC 4954 section 4: once in a session, and never within a transaction.
+        if self.hello.is_none() || self.envelope.is_some() || self.authenticated {
+            return self.refuse(Reply::bad_sequence());
+        }
+        if self.mechanisms().is_empty() {
+            return self.refuse(Reply::auth_needs_tls());
+        }
+        let known = Mechanism::parse(mechanism);
+        let Some(mechanism) = known.filter(|known| self.mechanisms().contains(known)) else {
+            return self.refuse(Reply::auth_mechanism());
+        };
+        let login = Box::new(Login {
+            exchange: Exchange::new(mechanism),
+            refusal: None,
+        });
+        match initial.map(Secret::expose) {
+            None => {
+                let opening = login.exchange.opening();
+                self.challenge(login, &opening);
+            }
+            // `=` encodes an empty initial response.
+            Some("=") => self.handle_sasl_response(login, ""),
+            Some(response) => self.handle_sasl_response(login, response),
+        }
+    }
+
+    /// Handles a line that responds to a SASL challenge.
+    pub(super) fn response(&mut self, login: Box<Login>, response: &[u8]) {
+        let (refused, mechanism) = (self.refused.len(), login.exchange.mechanism());
+        match std::str::from_utf8(response).map(str::trim_ascii_end) {
+            Ok("*") => self.refuse(Reply::auth_cancelled()),
+            Ok(response) => self.handle_sasl_response(login, response),
+            Err(_) => self.refuse(Reply::auth_malformed()),
+        }
+        self.attach_rejected_command(refused, || format!("AUTH {mechanism}"));
+    }
+
+    fn handle_sasl_response(&mut self, mut login: Box<Login>, response: &str) {
+        let bytes = line::decode(response);
+        match bytes.and_then(|bytes| login.exchange.response(&bytes).ok()) {
+            Some(step) => self.log_in(login, step),
+            None => self.refuse(Reply::auth_malformed()),
+        }
+    }
+
+    /// Handles the answer to [`Question::Login`]. The state has been reset to `Command`.
+    pub(super) fn login_answered(&mut self, mut login: Box<Login>, answer: Answer) {
+        let step = match answer {
+            Answer::Accept => login.exchange.accepted(),
+            Answer::Verifiers { verifiers, nonce } => login.exchange.verifiers(verifiers, &nonce),
+            Answer::Refuse(reply) if reply.is_permanent() => {
+                login.refusal = Some(reply);
+                login.exchange.refused()
+            }
+            // A temporary failure says nothing about the token, so skip the error challenge.
+            Answer::Refuse(reply) => return self.send_rejection(reply),
+            _ => return self.refuse(Reply::auth_unavailable()),
+        };
+        self.log_in(login, step);
+    }
+
+    fn log_in(&mut self, login: Box<Login>, step: Step) {
+        match step {
+            Step::Challenge(bytes) => self.challenge(login, &bytes),
+            Step::Ask(question) => {
+                self.ask(PendingCommand::Login(login), Question::Login(question))
+            }
+            Step::Accepted => {
+                self.authenticated = true;
+                // An authenticated client is a submitter.
+                self.enable_line_normalization();
+                self.queue_reply(&Reply::auth_ok());
+            }
+            Step::Refused => {
+                let reply = login.refusal.unwrap_or_else(Reply::auth_failed);
+                self.send_rejection(reply);
+            }
+        }
+    }
+
+    /// Writes a 334 challenge directly, because [`Reply`] would truncate a long line.
+    fn challenge(&mut self, login: Box<Login>, bytes: &[u8]) {
+        let text = line::encode(bytes);
+        for part in ["334 ", text.expose(), "\r\n"] {
+            self.replies.extend_from_slice(part.as_bytes());
+        }
+        self.state = ServerState::LoggingIn(login);
+    }
+}

@@ -1,0 +1,241 @@
+//! BDAT (RFC 3030 section 2): content in length-prefixed chunks.
+//!
+//! **Invariant:** the bytes that a BDAT announces are never parsed as commands. A rejected chunk is
+//! read and discarded before its reply, and an unparsable size ends the session.
+//!
+//! **Invariant:** a rejection ends the transaction, so no message is committed with a missing
+//! chunk.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use message::Reply;
+
+use crate::dot::Decoder;
+use crate::extension::CHUNKING;
+use crate::line_ends::LineEndingNormalizer;
+use crate::server::content::Content;
+use crate::server::{Answer, PendingCommand, Question, ServerState, Session, StartTls};
+
+/// The arguments of a BDAT command.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Chunk {
+    /// Size in bytes, as sent.
+    size: u64,
+    last: bool,
+}
+
+/// BDAT state of the message being received.
+#[derive(Debug)]
+pub(super) struct BdatState {
+    current: Chunk,
+    /// Bytes of the current chunk not yet received.
+    left: u64,
+    /// Line ends are repaired for every client, because none of them can end a counted chunk.
+    repairs: LineEndingNormalizer,
+    /// Set if the message was rejected before the current chunk, which is then discarded.
+    dropped: Option<RejectionSource>,
+}
+
+/// The origin of the rejection for a discarded chunk.
+#[derive(Clone, Copy, Debug)]
+enum RejectionSource {
+    /// The session itself rejected the chunk.
+    Session,
+    /// The driver already knows of the rejection.
+    Known,
+    /// An earlier chunk was rejected. This one was already in flight, so it is not another error.
+    /// It gets the same reply, so that a client that reads only the last reply does not mistake a
+    /// 4xx for a 5xx.
+    Repeated,
+}
+
+/// Returns whether `line` starts with the BDAT verb, regardless of its arguments.
+pub(super) fn is_bdat(line: &[u8]) -> bool {
+    line.split_at_checked(4).is_some_and(|(verb, rest)| {
+        verb.eq_ignore_ascii_case(b"BDAT") && rest.first().is_none_or(u8::is_ascii_whitespace)
+    })
+}
+
+impl Chunk {
+    /// `"BDAT" SP chunk-size [ SP "LAST" ]`.
+    fn parse(line: &[u8]) -> Option<Chunk> {
+        let mut words = str::from_utf8(line).ok()?.split_ascii_whitespace().skip(1);
+        let digits = words.next()?;
+        let is_number = digits.bytes().all(|byte| byte.is_ascii_digit());
+        let size = digits.parse().ok().filter(|_| is_number)?;
+        let last = match words.next() {
+            None => false,
+            Some(word) if word.eq_ignore_ascii_case("LAST") => true,
+            Some(_) => return None,
+        };
+        words.next().is_none().then_some(Chunk { size, last })
+    }
+}
+
+impl Session {
+    /// Returns whether a message that has not been rejected awaits its next chunk.
+    pub(super) fn awaits_chunk(&self) -> bool {
+        let content = self.between_chunks.as_ref();
+        content.is_some_and(|content| content.refused.is_none())
+    }
+
+    /// Returns the minimum-rate deadline of a message between chunks. Other commands do not extend
+    /// it.
+    pub(super) fn next_chunk_due(&self) -> Option<Instant> {
+        let content = self.between_chunks.as_ref()?;
+        Some(content.rate_deadline(&self.config))
+    }
+
+    pub(super) fn bdat(&mut self, line: &[u8]) {
+        let Some(chunk) = Chunk::parse(line) else {
+            return self.refuse_and_close(Reply::bad_chunk());
+        };
+        if let ServerState::Rejected = self.state {
+            return self.refuse_and_close(Reply::bad_sequence());
+        }
+        if let Some(content) = self.between_chunks.take() {
+            return self.read_chunk(content, chunk);
+        }
+        let (reply, source) = match &self.envelope {
+            _ if self.config.starttls == StartTls::Required && !self.tls => {
+                (Reply::starttls_required(), RejectionSource::Session)
+            }
+            _ if self.config.disabled_extensions.contains(&CHUNKING) => {
+                (Reply::not_implemented(), RejectionSource::Session)
+            }
+            None => (Reply::bad_sequence(), RejectionSource::Session),
+            // Every recipient was already rejected individually.
+            Some(envelope) if envelope.recipients.is_empty() => {
+                (Reply::no_recipients(), RejectionSource::Known)
+            }
+            Some(envelope) => {
+                let question = Question::Data(Arc::new(envelope.clone()));
+                return self.ask(PendingCommand::FirstChunk(chunk), question);
+            }
+        };
+        self.begin_chunks(chunk, Some((reply, source)));
+    }
+
+    /// Handles the answer to [`Question::Data`]. The state has been reset to `Command`.
+    pub(super) fn first_chunk_answered(&mut self, chunk: Chunk, answer: Answer) {
+        let refused = match answer {
+            Answer::Accept => None,
+            Answer::Refuse(reply) => Some((reply, RejectionSource::Known)),
+            _ => Some((Reply::try_again(), RejectionSource::Session)),
+        };
+        self.begin_chunks(chunk, refused);
+    }
+
+    fn begin_chunks(&mut self, chunk: Chunk, refused: Option<(Reply, RejectionSource)>) {
+        if refused.is_some() {
+            self.abort_transaction();
+        }
+        let (reply, dropped) = refused.unzip();
+        let mut content = Box::new(Content::new(self.now, &self.config));
+        content.decoder = Decoder::for_bdat();
+        content.refused = reply;
+        content.chunks = Some(BdatState {
+            current: chunk,
+            left: chunk.size,
+            repairs: LineEndingNormalizer::for_bdat(),
+            dropped,
+        });
+        self.read_chunk(content, chunk);
+    }
+
+    fn read_chunk(&mut self, mut content: Box<Content>, chunk: Chunk) {
+        content.heard(self.now);
+        if let Some(chunks) = &mut content.chunks {
+            (chunks.current, chunks.left) = (chunk, chunk.size);
+        }
+        self.state = ServerState::Content(content);
+        // An empty chunk waits for no input.
+        self.step_chunk();
+    }
+
+    /// Consumes the available bytes of the current chunk.
+    pub(super) fn step_chunk(&mut self) {
+        let ServerState::Content(content) = &mut self.state else {
+            return;
+        };
+        let Some(chunks) = &mut content.chunks else {
+            return;
+        };
+        let count = chunks.left.min(self.input.len() as u64);
+        let sent = self.input.split_to(count as usize);
+        chunks.left -= count;
+        let (complete, last) = (chunks.left == 0, chunks.current.last);
+        if chunks.dropped.is_some() {
+            content.discard(sent.len());
+        } else {
+            content.chunk_bytes += count;
+            self.chunk_content(sent);
+            if complete && last {
+                self.end_last_line();
+            }
+        }
+        let ServerState::Content(content) = &self.state else {
+            return;
+        };
+        match content.discard_limit_reply(&self.config) {
+            Some(reply) => self.refuse_and_close(reply),
+            None if !complete => {}
+            None if last && content.refused.is_none() => self.ask_commit(),
+            None => self.answer_chunk(),
+        }
+    }
+
+    fn chunk_content(&mut self, sent: Bytes) {
+        let ServerState::Content(content) = &mut self.state else {
+            return;
+        };
+        if let Some(chunks) = &mut content.chunks {
+            let mut piece = chunks.repairs.run(sent);
+            self.decode(&mut piece);
+        }
+    }
+
+    /// Appends CRLF if the content ends mid-line, because delivery with DATA requires it (RFC 5321
+    /// 4.1.1.4).
+    fn end_last_line(&mut self) {
+        let ServerState::Content(content) = &self.state else {
+            return;
+        };
+        let chunks = content.chunks.as_ref();
+        if chunks.is_some_and(|chunks| chunks.repairs.is_within_line()) {
+            self.chunk_content(Bytes::from_static(b"\r\n"));
+        }
+    }
+
+    /// Replies to a fully read chunk that does not lead to a commit.
+    fn answer_chunk(&mut self) {
+        let ServerState::Content(mut content) =
+            std::mem::replace(&mut self.state, ServerState::Command)
+        else {
+            return;
+        };
+        let Some(chunks) = &mut content.chunks else {
+            return;
+        };
+        self.waiting_since = self.now;
+        let (chunk, source) = (chunks.current, chunks.dropped);
+        let refused = content.refused.clone();
+        chunks.dropped = refused.as_ref().map(|_| RejectionSource::Repeated);
+        match (refused, source) {
+            (Some(reply), None | Some(RejectionSource::Session)) => self.refuse(reply),
+            (Some(reply), Some(RejectionSource::Known)) => self.send_rejection(reply),
+            (refused, _) => {
+                let reply = refused.unwrap_or_else(Reply::chunk_ok);
+                match chunk.size {
+                    0 => self.reply_to_idle_command(reply),
+                    _ => self.queue_reply(&reply),
+                }
+            }
+        }
+        if !chunk.last && matches!(self.state, ServerState::Command) {
+            self.between_chunks = Some(content);
+        }
+    }
+}

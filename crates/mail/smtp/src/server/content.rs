@@ -1,0 +1,235 @@
+//! Receives message content, from the 354 to the reply after the final dot (RFC 5321 section
+//! 4.1.1.4). BDAT chunks pass the same checks.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use message::Reply;
+use message::header::HeaderScanner;
+
+use crate::dot::Decoder;
+use crate::limits;
+use crate::server::chunks::BdatState;
+use crate::server::{Answer, Commit, Config, Output, Question, ServerState, Session};
+
+/// State of the message content being received.
+#[derive(Debug)]
+pub(super) struct Content {
+    pub(super) decoder: Decoder,
+    /// Set if the content arrives with BDAT.
+    pub(super) chunks: Option<BdatState>,
+    scanner: HeaderScanner,
+    /// The header block is above its limit.
+    header_too_large: bool,
+    /// Whether any byte above 127 was received.
+    eight_bit: bool,
+    /// Size in bytes without dot-stuffing, including discarded bytes.
+    size: u64,
+    /// Bytes of BDAT chunks before repair. `size` does not grow during a run of carriage returns.
+    pub(super) chunk_bytes: u64,
+    /// The rejection to send at the end of the message. Further content is discarded but still
+    /// measured, so that the reason depends on the whole message and not on packet boundaries.
+    pub(super) refused: Option<Reply>,
+    discarded: u64,
+    begun: Instant,
+    last_input: Instant,
+}
+
+impl Content {
+    pub(super) fn new(now: Instant, config: &Config) -> Content {
+        Content {
+            decoder: Decoder::default(),
+            chunks: None,
+            scanner: HeaderScanner::new(config.header_bytes_max),
+            header_too_large: false,
+            eight_bit: false,
+            size: 0,
+            chunk_bytes: 0,
+            refused: None,
+            discarded: 0,
+            begun: now,
+            last_input: now,
+        }
+    }
+
+    /// Records that input arrived.
+    pub(super) fn heard(&mut self, now: Instant) {
+        self.last_input = now;
+    }
+
+    /// Records bytes that were discarded unparsed.
+    pub(super) fn discard(&mut self, count: usize) {
+        self.size += count as u64;
+        self.discarded += count as u64;
+    }
+
+    /// Returns the reply that closes the session if too much of a rejected message has been
+    /// discarded.
+    pub(super) fn discard_limit_reply(&self, config: &Config) -> Option<Reply> {
+        let excess = self.chunk_bytes.saturating_sub(config.message_bytes_max);
+        let refused = self.refused.as_ref();
+        refused
+            .filter(|_| self.discarded.max(excess) > limits::DISCARDED_BYTES_MAX)
+            .cloned()
+    }
+
+    pub(super) fn deadline(&self, config: &Config) -> Instant {
+        (self.last_input + config.timeout).min(self.rate_deadline(config))
+    }
+
+    /// Returns the reply that closes the session if the idle timeout or rate deadline has passed.
+    pub(super) fn timeout_reply(&self, now: Instant, config: &Config) -> Option<Reply> {
+        if now >= self.last_input + config.timeout {
+            Some(Reply::timeout())
+        } else if now >= self.rate_deadline(config) {
+            Some(Reply::too_slow())
+        } else {
+            None
+        }
+    }
+
+    /// Returns the time at which the content so far falls below the minimum rate.
+    pub(super) fn rate_deadline(&self, config: &Config) -> Instant {
+        let earned = self.size / config.content_rate_min.max(1);
+        self.begun + limits::CONTENT_GRACE + Duration::from_secs(earned)
+    }
+
+    /// Returns a rejection if the content so far exceeds a limit. All measures only grow, so a
+    /// rejected message stays rejected.
+    fn check(&self, config: &Config, submitted: bool) -> Option<Reply> {
+        if self.header_too_large {
+            Some(Reply::header_too_large())
+        } else if self.size.max(self.chunk_bytes) > config.message_bytes_max {
+            // RFC 1870 6.3: enforce the limit while reading, regardless of the declared size.
+            Some(Reply::too_large())
+        } else if self.scanner.received() > config.received_max {
+            Some(Reply::too_many_hops())
+        } else if !submitted && self.decoder.longest_line() > config.text_line_bytes_max {
+            Some(Reply::text_line_too_long())
+        } else {
+            None
+        }
+    }
+}
+
+impl Session {
+    /// Consumes the available content.
+    pub(super) fn step_content(&mut self) -> bool {
+        if matches!(&self.state, ServerState::Content(content) if content.chunks.is_some()) {
+            self.step_chunk();
+            return true;
+        }
+        let sent = std::mem::take(&mut self.input);
+        let mut input = match &mut self.submitter {
+            Some(ends) => ends.run(sent.clone()),
+            None => sent.clone(),
+        };
+        let Some(ended) = self.decode(&mut input) else {
+            return true;
+        };
+        self.input = match &mut self.submitter {
+            Some(ends) if ended => ends.recover_unused_input(&sent, &input),
+            _ => input,
+        };
+        self.content_so_far(ended);
+        true
+    }
+
+    /// Checks content and passes it to the driver. Returns whether the final dot was reached, or
+    /// `None` if the session has ended.
+    pub(super) fn decode(&mut self, input: &mut Bytes) -> Option<bool> {
+        let ServerState::Content(content) = &mut self.state else {
+            return None;
+        };
+        let Content {
+            decoder,
+            scanner,
+            header_too_large,
+            eight_bit,
+            size,
+            refused,
+            discarded,
+            ..
+        } = &mut **content;
+        let pending = &mut self.pending;
+        let before = pending.len();
+        let ended = decoder.run(input, |piece| {
+            *size += piece.len() as u64;
+            *header_too_large = *header_too_large || scanner.push(&piece).is_err();
+            if refused.is_some() {
+                *discarded += piece.len() as u64;
+                return;
+            }
+            *eight_bit |= !piece.is_ascii();
+            pending.push_back(Output::Body(piece));
+        });
+        let Ok(ended) = ended else {
+            // Nothing that follows can be trusted to be a command.
+            self.pending.truncate(before);
+            self.refuse_and_close(Reply::bare_line_ending());
+            return None;
+        };
+        let was_refused = content.refused.is_some();
+        content.refused = content.check(&self.config, self.submitter.is_some());
+        if content.refused.is_some() && !was_refused {
+            self.pending.truncate(before);
+            self.abort_transaction();
+        }
+        Some(ended)
+    }
+
+    fn content_so_far(&mut self, ended: bool) {
+        let ServerState::Content(content) = &mut self.state else {
+            return;
+        };
+        let refused = content.refused.clone();
+        match (refused, ended) {
+            (Some(reply), true) => {
+                self.state = ServerState::Command;
+                self.waiting_since = self.now;
+                self.refuse(reply);
+            }
+            (None, true) => self.ask_commit(),
+            (_, false) => {
+                if let Some(reply) = content.discard_limit_reply(&self.config) {
+                    self.refuse_and_close(reply);
+                }
+            }
+        }
+    }
+
+    pub(super) fn ask_commit(&mut self) {
+        let ServerState::Content(content) =
+            std::mem::replace(&mut self.state, ServerState::Committing)
+        else {
+            return;
+        };
+        let Some(envelope) = self.envelope.clone() else {
+            return;
+        };
+        self.flush();
+        self.pending.push_back(Output::Ask(Question::Commit(Commit {
+            envelope: Arc::new(envelope),
+            size: content.size,
+            eight_bit: content.eight_bit,
+            header: content.scanner.finish(),
+        })));
+    }
+
+    /// Handles the driver's answer to a commit, which always ends the transaction. The state has
+    /// been reset to `Command`.
+    pub(super) fn commit_answered(&mut self, answer: Answer) {
+        self.envelope = None;
+        match answer {
+            Answer::Committed(reply) => {
+                self.counts.errors = 0;
+                self.counts.idle_commands = 0;
+                self.queue_reply(&reply);
+            }
+            Answer::Refuse(reply) => self.send_rejection(reply),
+            // Only a confirmed commit gets a 250.
+            _ => self.refuse(Reply::try_again()),
+        }
+    }
+}

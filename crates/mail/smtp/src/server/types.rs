@@ -1,0 +1,196 @@
+//! Config, input and output types of the server session.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use message::header::HeaderSummary;
+use message::{Envelope, Host, Mailbox, MessageDsn, RecipientDsn, Reply, ReversePath};
+use sasl::server::Login;
+use sasl::{Mechanism, Verifier};
+
+use crate::limits;
+
+/// Settings shared by all sessions of a listener.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The server's host name, used in the greeting, the EHLO reply and `RCPT TO:<Postmaster>`.
+    pub host: Host,
+    /// Maximum message size in bytes, advertised with SIZE.
+    pub message_bytes_max: u64,
+    /// Maximum recipients per transaction.
+    pub recipients_max: usize,
+    /// Maximum length of a content line in bytes.
+    pub text_line_bytes_max: usize,
+    /// Maximum size of a header block in bytes.
+    pub header_bytes_max: usize,
+    /// Maximum `Received` fields per message.
+    pub received_max: u32,
+    /// Maximum client errors per session.
+    pub errors_max: u32,
+    /// Maximum transactions per session.
+    pub transactions_max: u64,
+    /// How long we wait for a command or the next piece of content.
+    pub timeout: Duration,
+    /// Minimum average content rate in bytes per second, after [`limits::CONTENT_GRACE`].
+    pub content_rate_min: u64,
+    /// Whether input before the greeting ends the session. A driver that wants to catch early
+    /// talkers delays its answer to [`Question::Connect`] and feeds what comes meanwhile.
+    pub refuse_early_talkers: bool,
+    /// Whether STARTTLS is offered; over TLS it never is.
+    pub starttls: StartTls,
+    /// How clients may log in.
+    pub auth: AuthOffer,
+    /// Keywords of extensions that are disabled.
+    pub disabled_extensions: Vec<&'static str>,
+    /// Loop marker for EHLO and HELO replies, so that this relay's delivery nodes do not send mail
+    /// back to it.
+    pub mark: Option<message::RelayMark>,
+}
+
+/// A listener's STARTTLS mode (RFC 3207).
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum StartTls {
+    /// Not offered, because there is no certificate or the listener uses implicit TLS.
+    #[default]
+    Off,
+    /// Offered, but mail is also accepted without it.
+    Offered,
+    /// Required before mail is accepted. Must not be used on a public port 25 (RFC 3207 section 4).
+    Required,
+}
+
+/// A listener's AUTH settings (RFC 4954). By default AUTH is not offered.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AuthOffer {
+    /// Mechanisms in the order advertised. Empty disables AUTH.
+    pub mechanisms: Vec<Mechanism>,
+    /// Allow AUTH without TLS, which exposes passwords to eavesdroppers.
+    pub allow_plaintext: bool,
+    /// Require a login before accepting mail.
+    pub required: bool,
+}
+
+impl Config {
+    /// Creates a config with the default limits.
+    pub fn new(host: Host) -> Config {
+        Config {
+            host,
+            message_bytes_max: limits::MESSAGE_BYTES_MAX,
+            recipients_max: message::limits::RECIPIENTS_MAX,
+            text_line_bytes_max: limits::TEXT_LINE_BYTES_MAX,
+            header_bytes_max: message::limits::HEADER_BYTES_MAX,
+            received_max: message::limits::RECEIVED_MAX,
+            errors_max: limits::ERRORS_MAX,
+            transactions_max: limits::TRANSACTIONS_MAX,
+            timeout: limits::SERVER_TIMEOUT,
+            content_rate_min: limits::CONTENT_RATE_MIN,
+            refuse_early_talkers: true,
+            starttls: StartTls::Off,
+            auth: AuthOffer::default(),
+            disabled_extensions: Vec::new(),
+            mark: None,
+        }
+    }
+}
+
+/// An action for the driver, which calls `drain` until it gets [`Output::Wait`] or
+/// [`Output::Close`].
+#[derive(Clone, PartialEq, Debug)]
+pub enum Output {
+    /// Write these bytes to the connection.
+    Write(Bytes),
+    /// Answer with [`super::Session::answer`].
+    Ask(Question),
+    /// Content of the message, in order, without dot-stuffing; the final line keeps its CRLF.
+    Body(Bytes),
+    /// The transaction ended without a commit. Discard its content and state.
+    Forget,
+    /// Start the TLS handshake, then report success with [`Answer::Secured`]. Like the session, the
+    /// driver must discard buffered plaintext input and any earlier login. A failed handshake ends
+    /// the connection.
+    StartTls,
+    /// Wait for input, an answer, or this deadline.
+    Wait(Instant),
+    /// Close the connection. All replies have been written.
+    Close,
+}
+
+/// A decision that the server session needs from its driver.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Question {
+    /// Whether to accept the connection. A 421 rejection closes it; any other allows only QUIT
+    /// (RFC 5321 3.1).
+    Connect,
+    /// Whether to accept a login. Answer [`Login::Verifiers`] with [`Answer::Verifiers`] and the
+    /// others with [`Answer::Accept`], or reject with a reply such as [`Reply::auth_failed`]. After
+    /// a successful login the client may relay ([`super::Session::is_trusted`]).
+    Login(Login),
+    /// Whether to accept this sender.
+    Mail(MailCommand),
+    /// Whether to accept this recipient, with its DSN parameters.
+    Rcpt(Mailbox, RecipientDsn),
+    /// Whether to accept content for this complete envelope. Asked on DATA or the first BDAT.
+    Data(Arc<Envelope>),
+    /// The content is complete. Commit it, then answer with [`Answer::Committed`],
+    /// [`Answer::Refuse`] or [`Answer::CloseSilently`].
+    Commit(Commit),
+}
+
+/// MAIL, with its parameters.
+#[derive(Clone, PartialEq, Debug)]
+pub struct MailCommand {
+    /// The address to which bounces are sent.
+    pub return_path: ReversePath,
+    /// The declared SIZE in bytes (RFC 1870). Never above the limit.
+    pub size: Option<u64>,
+    /// BODY=8BITMIME (RFC 6152).
+    pub eight_bit: bool,
+    /// SMTPUTF8 (RFC 6531).
+    pub smtputf8: bool,
+    /// RET and ENVID (RFC 3461).
+    pub dsn: MessageDsn,
+    /// MT-PRIORITY as asked for (RFC 6710), -9 to 9. Any client may ask; the driver decides what it
+    /// gets.
+    pub priority: Option<i8>,
+}
+
+/// A message whose content is complete.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Commit {
+    /// The sender and recipients.
+    pub envelope: Arc<Envelope>,
+    /// Total bytes passed with [`Output::Body`].
+    pub size: u64,
+    /// Whether the content has bytes above 127, regardless of what was declared.
+    pub eight_bit: bool,
+    /// Summary of the header block.
+    pub header: HeaderSummary,
+}
+
+/// The driver's response or instruction to the server session.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Answer {
+    /// Accepts any question except [`Question::Commit`] and [`Login::Verifiers`].
+    Accept,
+    /// Answers [`Login::Verifiers`] with the account's password verifiers, or a [`Verifier::decoy`]
+    /// if the account does not exist.
+    Verifiers {
+        /// The stored verifiers. Must not be empty.
+        verifiers: Vec<Verifier>,
+        /// A fresh random nonce: printable ASCII without a comma.
+        nonce: String,
+    },
+    /// Rejects with this reply. A 421 also closes the session.
+    Refuse(Reply),
+    /// Answers [`Question::Commit`]: the message is committed, so send this reply.
+    Committed(Reply),
+    /// Closes without a reply, because the outcome is unknown and any reply could be wrong.
+    CloseSilently,
+    /// The TLS handshake succeeded. State from before it is discarded (RFC 3207 4.2).
+    Secured,
+    /// The server is shutting down. Sends 421 4.3.2 at the next command boundary, never during
+    /// content or before its reply. Valid at any time; a pending question still needs its own
+    /// answer.
+    ShuttingDown,
+}

@@ -1,0 +1,297 @@
+//! The verb table (RFC 5321 section 4.1.1, order of commands 4.1.4).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use message::{Envelope, Mailbox, RecipientDsn, Reply};
+
+use crate::command::{Command, CommandError, UNKNOWN_CLIENT};
+use crate::extension;
+use crate::limits;
+use crate::line_ends::LineEndingNormalizer;
+use crate::server::chunks;
+use crate::server::content::Content;
+use crate::server::refused::loggable_command;
+use crate::server::{
+    Answer, Hello, MailCommand, Output, PendingCommand, Question, ServerState, Session, StartTls,
+};
+
+/// Returns whether a command is allowed before STARTTLS when TLS is required (RFC 3207 section 4).
+/// Parse errors get their usual reply.
+fn allowed_before_tls(command: &Result<Command, CommandError>) -> bool {
+    matches!(
+        command,
+        Err(_) | Ok(Command::Ehlo(_) | Command::Noop | Command::StartTls | Command::Quit)
+    )
+}
+
+impl Session {
+    pub(super) fn command(&mut self, line: &[u8]) {
+        let refused = self.refused.len();
+        self.dispatch_command(line);
+        self.attach_rejected_command(refused, || loggable_command(line));
+    }
+
+    fn dispatch_command(&mut self, line: &[u8]) {
+        if chunks::is_bdat(line) {
+            return self.bdat(line);
+        }
+        // Any other command means that no more chunks of a rejected message are in flight.
+        if !self.awaits_chunk() {
+            self.between_chunks = None;
+        }
+        let smtputf8 = self
+            .envelope
+            .as_ref()
+            .is_some_and(|envelope| envelope.smtputf8);
+        let command = match self.submitter {
+            _ if self.may_relay() => Command::parse_relayed(line, &self.config.host, smtputf8),
+            Some(_) => Command::parse_submitted(line, &self.config.host, smtputf8),
+            None => Command::parse(line, &self.config.host, smtputf8),
+        };
+        if let ServerState::Rejected = self.state {
+            return match command {
+                Ok(Command::Quit) => self.reply_and_close(Reply::bye()),
+                _ => self.refuse(Reply::bad_sequence()),
+            };
+        }
+        if self.config.starttls == StartTls::Required && !self.tls && !allowed_before_tls(&command)
+        {
+            return self.refuse(Reply::starttls_required());
+        }
+        match command {
+            Ok(Command::Mail(path, parameters)) => self.mail(MailCommand {
+                return_path: path,
+                size: parameters.size,
+                eight_bit: parameters.eight_bit,
+                smtputf8: parameters.smtputf8,
+                dsn: parameters.dsn,
+                priority: parameters.priority,
+            }),
+            Ok(Command::Rcpt(mailbox, dsn)) => self.rcpt(mailbox, dsn),
+            Ok(Command::Data) => self.data(),
+            Ok(Command::Ehlo(name)) => self.hello(name, true),
+            Ok(Command::Helo(name)) => self.hello(name, false),
+            Ok(Command::Rset) => {
+                self.abort_transaction();
+                self.reply_to_idle_command(Reply::ok());
+            }
+            Ok(Command::Noop) => self.reply_to_idle_command(Reply::ok()),
+            Ok(Command::Vrfy) => self.reply_to_idle_command(Reply::cannot_verify()),
+            Ok(Command::Help) => self.reply_to_idle_command(Reply::help()),
+            Ok(Command::Quit) => self.reply_and_close(Reply::bye()),
+            Ok(Command::StartTls) => self.start_tls(),
+            Ok(Command::Auth(mechanism, initial)) => self.auth(&mechanism, initial.as_ref()),
+            Ok(Command::Expn | Command::Lhlo(_)) => self.refuse(Reply::not_implemented()),
+            // An HTTP request suggests a cross-protocol attack, so read no further.
+            Err(error @ CommandError::OtherProtocol) => self.refuse_and_close(error.reply()),
+            Err(error) => self.refuse(error.reply()),
+        }
+    }
+
+    /// RFC 5321 4.1.4: EHLO in the middle of a session resets as RSET does.
+    fn hello(&mut self, name: String, extended: bool) {
+        self.abort_transaction();
+        let greeted = match &self.config.mark {
+            Some(mark) => format!("{name} {}", mark.as_str()),
+            None => name.clone(),
+        };
+        let reply = match extended {
+            true => {
+                let starttls = self.config.starttls != StartTls::Off && !self.tls;
+                let size = self.config.message_bytes_max;
+                let withheld = &self.config.disabled_extensions;
+                let mechanisms = self.mechanisms();
+                extension::build_ehlo_reply(
+                    &self.config.host,
+                    &greeted,
+                    size,
+                    starttls,
+                    mechanisms,
+                    self.is_trusted(),
+                    withheld,
+                )
+            }
+            false => Reply::new(250, None, format!("{} greets {greeted}", self.config.host)),
+        };
+        self.hello = Some(Hello { name, extended });
+        self.reply_to_idle_command(reply);
+    }
+
+    fn start_tls(&mut self) {
+        if self.tls {
+            return self.refuse(Reply::bad_sequence());
+        }
+        if self.config.starttls == StartTls::Off {
+            return self.refuse(Reply::not_implemented());
+        }
+        self.abort_transaction();
+        self.queue_reply(&Reply::ready_for_tls());
+        self.flush();
+        // RFC 3207 section 4: STARTTLS must end a pipelined group. Any plaintext after it is
+        // injected or not SMTP.
+        self.input.clear();
+        self.state = ServerState::Securing;
+        self.pending.push_back(Output::StartTls);
+    }
+
+    /// Handles the answer to `Output::StartTls`, closing silently if the handshake failed. The
+    /// state has been reset to `Command`.
+    pub(super) fn secured(&mut self, answer: Answer) {
+        if answer != Answer::Secured {
+            return self.close();
+        }
+        self.tls = true;
+        self.hello = None;
+        self.authenticated = false;
+        // Reset the normalizer, which may hold part of a plaintext line.
+        self.submitter = self.lenient.then(LineEndingNormalizer::default);
+    }
+
+    /// Replies to a non-mail command, and counts it toward the limit for such commands.
+    pub(super) fn reply_to_idle_command(&mut self, reply: Reply) {
+        self.queue_reply(&reply);
+        self.counts.idle_commands += 1;
+        if self.counts.idle_commands > limits::IDLE_COMMANDS_MAX {
+            self.count_error();
+        }
+    }
+
+    fn mail(&mut self, command: MailCommand) {
+        let needs_hello = self.hello.is_none() && !self.may_relay();
+        if needs_hello || self.envelope.is_some() {
+            return self.refuse(Reply::bad_sequence());
+        }
+        if let Some(reply) = self.login_required_reply() {
+            return self.refuse(reply);
+        }
+        if !command.dsn.is_empty() && self.withholds_dsn() {
+            return self.refuse(Reply::unknown_parameter());
+        }
+        if command.priority.is_some()
+            && self
+                .config
+                .disabled_extensions
+                .contains(&extension::MT_PRIORITY)
+        {
+            return self.refuse(Reply::unknown_parameter());
+        }
+        // RFC 1870 6.1: reject before the client sends the content.
+        if command
+            .size
+            .is_some_and(|size| size > self.config.message_bytes_max)
+        {
+            return self.refuse(Reply::too_large());
+        }
+        self.counts.transactions += 1;
+        if self.counts.transactions > self.config.transactions_max {
+            return self.refuse_and_close(Reply::too_many_commands());
+        }
+        self.counts.repeated_recipients = 0;
+        self.hello.get_or_insert_with(|| Hello {
+            name: UNKNOWN_CLIENT.into(),
+            extended: false,
+        });
+        self.ask(
+            PendingCommand::Mail(command.clone()),
+            Question::Mail(command),
+        );
+    }
+
+    fn withholds_dsn(&self) -> bool {
+        self.config.disabled_extensions.contains(&"DSN")
+    }
+
+    fn rcpt(&mut self, mailbox: Mailbox, dsn: RecipientDsn) {
+        let Some(envelope) = self.envelope.as_ref().filter(|_| !self.awaits_chunk()) else {
+            return self.refuse(Reply::bad_sequence());
+        };
+        if !dsn.is_empty() && self.withholds_dsn() {
+            return self.refuse(Reply::unknown_parameter());
+        }
+        // Check before the limit, because after a 452 the client would send this recipient a second
+        // copy.
+        if let Some(first) = envelope.recipients.iter().position(|one| *one == mailbox) {
+            return self.repeated_rcpt(first, &dsn);
+        }
+        // RFC 5321 4.5.3.1.10: reply 452, and keep the recipients already accepted.
+        if envelope.recipients.len() >= self.config.recipients_max {
+            return self.refuse(Reply::too_many_recipients());
+        }
+        let question = Question::Rcpt(mailbox.clone(), dsn.clone());
+        self.ask(PendingCommand::Rcpt(mailbox, dsn), question);
+    }
+
+    /// RCPT names the accepted recipient at position `first` again, who still gets one copy.
+    fn repeated_rcpt(&mut self, first: usize, dsn: &RecipientDsn) {
+        if let Some(envelope) = &mut self.envelope {
+            let mut merged = envelope.recipient_dsn.remove(&first).unwrap_or_default();
+            merged.merge(dsn);
+            if !merged.is_empty() {
+                envelope.recipient_dsn.insert(first, merged);
+            }
+        }
+        self.counts.repeated_recipients += 1;
+        if self.counts.repeated_recipients > message::limits::RECIPIENTS_MAX {
+            self.reply_to_idle_command(Reply::recipient_ok());
+        } else {
+            self.queue_reply(&Reply::recipient_ok());
+        }
+    }
+
+    fn data(&mut self) {
+        // RFC 3030 section 2: DATA and BDAT cannot be used in the same transaction.
+        let Some(envelope) = self.envelope.as_ref().filter(|_| !self.awaits_chunk()) else {
+            return self.refuse(Reply::bad_sequence());
+        };
+        if envelope.recipients.is_empty() {
+            // Every recipient was already rejected individually.
+            return self.send_rejection(Reply::no_recipients());
+        }
+        let question = Question::Data(Arc::new(envelope.clone()));
+        self.ask(PendingCommand::Data, question);
+    }
+
+    pub(super) fn ask(&mut self, command: PendingCommand, question: Question) {
+        self.state = ServerState::AwaitingDecision(command);
+        self.pending.push_back(Output::Ask(question));
+    }
+
+    /// Handles the driver's decision on a command. The state has been reset to `Command`.
+    pub(super) fn handle_decision(&mut self, asked: PendingCommand, answer: Answer) {
+        match (asked, answer) {
+            (PendingCommand::Login(login), answer) => self.login_answered(login, answer),
+            (PendingCommand::FirstChunk(chunk), answer) => self.first_chunk_answered(chunk, answer),
+            (_, Answer::Refuse(reply)) => self.send_rejection(reply),
+            (PendingCommand::Mail(command), Answer::Accept) => {
+                self.envelope = Some(Envelope {
+                    return_path: command.return_path,
+                    recipients: Vec::new(),
+                    eight_bit: command.eight_bit,
+                    smtputf8: command.smtputf8,
+                    dsn: command.dsn,
+                    recipient_dsn: BTreeMap::new(),
+                });
+                self.queue_reply(&Reply::sender_ok());
+            }
+            (PendingCommand::Rcpt(mailbox, dsn), Answer::Accept) => {
+                if let Some(envelope) = &mut self.envelope {
+                    if !dsn.is_empty() {
+                        envelope
+                            .recipient_dsn
+                            .insert(envelope.recipients.len(), dsn);
+                    }
+                    envelope.recipients.push(mailbox);
+                }
+                self.queue_reply(&Reply::recipient_ok());
+            }
+            (PendingCommand::Data, Answer::Accept) => {
+                self.queue_reply(&Reply::start_mail_input());
+                self.flush();
+                self.state = ServerState::Content(Box::new(Content::new(self.now, &self.config)));
+            }
+            // The answer does not match the question, so let the client retry.
+            (_, _) => self.refuse(Reply::try_again()),
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Verifies a message in a file against records in another, and prints the field that an edge would
+//! add.
+//!
+//! `verify MESSAGE ZONE CLIENT HELO SENDER [ROUNDS]`. ZONE has a TXT record on each line: its name,
+//! a space, its text. SENDER may be empty. With ROUNDS it also prints the time of each step, which
+//! is CPU time: nothing waits, and there is one thread.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::time::{Duration, Instant, SystemTime};
+use std::{env, fs};
+
+use dns::{Resolver, Scripted};
+use message::Mailbox;
+use verify::Verifier;
+
+/// Size of each body chunk in bytes, as if read from a socket.
+const PIECE_BYTES: usize = 16 * 1024;
+const STEPS: [&str; 5] = ["spf+iprev", "header", "body", "finish", "field"];
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let arguments: Vec<String> = env::args().skip(1).collect();
+    let [message, zone, client, helo, sender, rounds @ ..] = arguments.as_slice() else {
+        return Err("write: verify MESSAGE ZONE CLIENT HELO SENDER [ROUNDS]".into());
+    };
+    let (message, client) = (fs::read(message)?, client.parse()?);
+    let sender = (!sender.is_empty())
+        .then(|| Mailbox::parse(sender, true))
+        .transpose()?;
+    let rounds: u32 = rounds.first().map_or(Ok(1), |rounds| rounds.parse())?;
+    let verifier = Verifier::new(Resolver::scripted(script(&fs::read_to_string(zone)?)));
+    let end = memchr::memmem::find(&message, b"\r\n\r\n");
+    let (header, body) = message.split_at(end.map_or(message.len(), |end| end + 4));
+    let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
+
+    let (mut spent, mut field) = ([Duration::ZERO; STEPS.len()], String::new());
+    for _ in 0..rounds {
+        let mut last = Instant::now();
+        let mut done = |step: usize| {
+            spent[step] += last.elapsed();
+            last = Instant::now();
+        };
+        let mut verification = verifier.begin(client, helo, sender.as_ref());
+        // The lookups run, as they do while an edge reads from its client.
+        tokio::task::yield_now().await;
+        done(0);
+        verification.header(header, now);
+        tokio::task::yield_now().await;
+        done(1);
+        for piece in body.chunks(PIECE_BYTES) {
+            verification.body(piece);
+        }
+        done(2);
+        let results = verification.finish().await;
+        done(3);
+        field = results.field("mx.example");
+        done(4);
+    }
+    print!("{field}");
+    if rounds > 1 {
+        for (step, spent) in STEPS.iter().zip(spent) {
+            eprintln!(
+                "{step}: {:.1} µs",
+                spent.as_secs_f64() * 1e6 / f64::from(rounds)
+            );
+        }
+    }
+    Ok(())
+}
+
+fn script(zone: &str) -> Scripted {
+    let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (name, text) in zone.lines().filter_map(|line| line.split_once(' ')) {
+        names.entry(name).or_default().push(text);
+    }
+    let add = |script: Scripted, (name, texts): (&&str, &Vec<&str>)| script.with_txt(name, texts);
+    names.iter().fold(Scripted::new(), add)
+}

@@ -1,0 +1,60 @@
+//! Helpers for domain names and untrusted text.
+
+use message::Domain;
+
+/// Maximum length of a DNS name in bytes, without the trailing dot (RFC 1035 section 2.3.4).
+pub(crate) const NAME_BYTES_MAX: usize = 253;
+/// Maximum length of a DNS label in bytes.
+const LABEL_BYTES_MAX: usize = 63;
+
+/// Returns whether `name`, without a trailing dot, has valid lengths for a DNS query.
+pub(crate) fn is_name(name: &str) -> bool {
+    let fits = |label: &str| (1..=LABEL_BYTES_MAX).contains(&label.len());
+    name.len() <= NAME_BYTES_MAX && name.split('.').all(fits)
+}
+
+/// A domain as lower-case A-labels (RFC 8616 section 3).
+pub(crate) fn domain(text: &str) -> Option<String> {
+    let domain = Domain::parse(text).ok()?;
+    Some(domain.as_str().to_owned())
+}
+
+/// Whether `name` is `parent` or lies below it; both in lower case.
+pub(crate) fn is_within(name: &str, parent: &str) -> bool {
+    let below = name.strip_suffix(parent);
+    below.is_some_and(|below| below.is_empty() || below.ends_with('.'))
+}
+
+/// Returns the number of trailing labels that two names share.
+pub fn shared_labels(one: &str, other: &str) -> usize {
+    let pairs = one.rsplit('.').zip(other.rsplit('.'));
+    pairs.take_while(|(one, other)| one == other).count()
+}
+
+/// Returns the first `bytes_max` bytes, with `?` for each that is not printable ASCII.
+pub(crate) fn printable(text: &[u8], bytes_max: usize) -> String {
+    let shown = |byte: &u8| match byte {
+        b' '..=b'~' => char::from(*byte),
+        _ => '?',
+    };
+    text.iter().take(bytes_max).map(shown).collect()
+}
+
+/// The first `bytes_max` bytes, with `%XX` for each that is not printable ASCII or is `reserved`.
+pub(crate) fn escaped(text: &[u8], bytes_max: usize, reserved: &[u8]) -> String {
+    let mut shown = String::new();
+    for &byte in text.iter().take(bytes_max) {
+        if matches!(byte, b' '..=b'~') && !reserved.contains(&byte) {
+            shown.push(char::from(byte));
+        } else {
+            shown += &format!("%{byte:02X}");
+        }
+    }
+    shown
+}
+
+/// Parses a string of digits, saturating on overflow.
+pub(crate) fn number(text: &str) -> Option<u64> {
+    let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
+    digits.then(|| text.parse().unwrap_or(u64::MAX))
+}

@@ -1,0 +1,175 @@
+//! Tests with messages and records crafted to be expensive or to break a parser.
+
+use std::time::{Duration, Instant};
+
+use dns::Answer;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use verify::Outcome;
+use verify::dkim::SIGNATURES_MAX;
+
+use crate::field::assert_well_formed;
+use crate::support::{Fixture, MESSAGE, OWN, SHOP, Signing, feed, ip, outcomes, rsa_record};
+
+/// Generous for a busy machine, but exceeded by quadratic work.
+const TIME_LIMIT: Duration = Duration::from_secs(3);
+
+#[tokio::test]
+async fn signature_limit_keeps_the_aligned_signature() {
+    let world = Fixture::new();
+    let foreign = Signing {
+        domain: "list.example",
+        ..SHOP
+    }
+    .field(MESSAGE);
+    world.forwarded(MESSAGE).await;
+    let unsigned = world.zone.questions();
+    let message = foreign.repeat(50) + &SHOP.field(MESSAGE) + &foreign.repeat(49) + MESSAGE;
+    let results = world.forwarded(&message).await;
+    assert_eq!(world.zone.questions(), 2 * unsigned + SIGNATURES_MAX);
+    let mut expected = vec![Outcome::Pass; SIGNATURES_MAX];
+    expected.push(Outcome::Policy);
+    assert_eq!(outcomes(&results), expected);
+    assert_eq!(results.dmarc().outcome, Outcome::Pass);
+}
+
+#[tokio::test]
+async fn many_fields_and_deep_nesting_are_fast() {
+    let world = Fixture::new();
+    let fields: String = (0..10_000)
+        .map(|number| format!("X-{number}: a\r\n"))
+        .collect();
+    let names: String = (0..10_000)
+        .map(|number| format!(":x-{number}:to"))
+        .collect();
+    let greedy = format!(
+        "DKIM-Signature: v=1; a=rsa-sha256; d=shop.example; s=rsa; bh=; b=; h=from{names}\r\n"
+    );
+    let part = |depth| {
+        format!(
+            "--{depth}\r\nContent-Type: multipart/mixed; boundary={}\r\n\r\n",
+            depth + 1
+        )
+    };
+    let nested: String = (0..500).map(part).collect();
+    for message in [
+        fields.clone() + &SHOP.sign(MESSAGE),
+        greedy.repeat(9) + &fields + &"To: a\r\n".repeat(10_000) + &SHOP.sign(MESSAGE),
+        SHOP.sign(&format!(
+            "Content-Type: multipart/mixed; boundary=0\r\n{MESSAGE}{nested}"
+        )),
+    ] {
+        let start = Instant::now();
+        assert_eq!(
+            world.forwarded(&message).await.dmarc().outcome,
+            Outcome::Pass
+        );
+        assert!(start.elapsed() < TIME_LIMIT);
+    }
+    for unit in [
+        "(",
+        "\"",
+        "<",
+        "<a@b.example>",
+        "a@",
+        "\u{fc}",
+        "a@b.example\r\nFrom:",
+    ] {
+        let message = format!("From: a@{}\r\n\r\n", unit.repeat(250_000 / unit.len()));
+        let start = Instant::now();
+        assert_well_formed(&world.forwarded(&message).await);
+        assert!(!verify::claims_authserv_id(
+            &message.as_bytes()[8..],
+            "mx.example"
+        ));
+        assert!(start.elapsed() < TIME_LIMIT, "{unit}");
+    }
+}
+
+#[tokio::test]
+async fn the_longest_field_is_within_its_limit() {
+    let world = Fixture::new();
+    let name = |number: usize| {
+        format!(
+            "{}{number}.example",
+            format!("{}.", "a".repeat(58)).repeat(4)
+        )
+    };
+    let mut message = String::new();
+    for number in 0..9 {
+        world.publish(&name(number), &[&format!("v=spf1 {}", "x".repeat(999))]);
+        world.publish(&format!("_dmarc.{}", name(number)), &["v=DMARC1; p=x"]);
+        let (name, long) = (name(number), "/".repeat(999));
+        message +=
+            &format!("DKIM-Signature: v=1; d={name}; s={name}; a={long}; b={long}\r\n").repeat(2);
+        message += &format!("From: a@{name}\r\n");
+    }
+    let sender = message::Mailbox::parse(&format!("a@{}", name(0)), false).unwrap();
+    let begun = world.verifier.begin(ip(OWN), &name(1), Some(&sender));
+    let results = feed(begun, message.as_bytes(), usize::MAX).await;
+    assert!(results.field("mx.example").len() > verify::FIELD_BYTES_MAX / 2);
+    assert_well_formed(&results);
+}
+
+/// Returns `text` with a few bytes randomly replaced, removed or inserted.
+fn damaged(text: &str, random: &mut SmallRng) -> Vec<u8> {
+    const SIGNS: &[u8] = b" \t\r\n;=:/%{}()\"\\<>@.,-019r\0\xc3\xbc\xff";
+    let mut bytes = text.as_bytes().to_vec();
+    for _ in 0..random.random_range(0..4) {
+        let at = random.random_range(0..bytes.len());
+        let sign = SIGNS[random.random_range(0..SIGNS.len())];
+        match random.random_range(0..3) {
+            0 => bytes[at] = sign,
+            1 => bytes.insert(at, sign),
+            _ => drop(bytes.remove(at)),
+        }
+    }
+    bytes
+}
+
+#[tokio::test]
+async fn damaged_messages_and_records_give_results() {
+    let world = Fixture::new();
+    let mut random = SmallRng::seed_from_u64(7208);
+    let signed = Signing {
+        selector: "rsa",
+        with_length: true,
+        ..SHOP
+    }
+    .sign(MESSAGE);
+    let key = rsa_record();
+    let records = [
+        (
+            "mx.shop.example",
+            "v=spf1 ip6:2001:db8::/32 -exists:%{l1r+-}.%{P}.%{d2} ?mx:%{h}/24//64 ptr x=%{c} exp=a.b redirect=%{o}",
+        ),
+        (
+            "_dmarc.shop.example",
+            "v=DMARC1; p=reject; sp=none; pct=100; adkim=s; rua=mailto:a@b",
+        ),
+        ("rsa._domainkey.shop.example", key.as_str()),
+    ];
+    let mut seen = std::collections::HashSet::new();
+    for _ in 0..5_000 {
+        for (name, record) in records {
+            world
+                .zone
+                .set_txt(name, Answer::Found(vec![damaged(record, &mut random)]));
+        }
+        let message = damaged(&signed, &mut random);
+        let begun = world.verifier.begin(ip(OWN), "mx.shop.example", None);
+        let results = feed(begun, &message, random.random_range(1..40)).await;
+        assert_well_formed(&results);
+        seen.extend([
+            ("spf", results.spf().outcome),
+            ("dkim", results.dkim_outcome()),
+        ]);
+        let id = damaged(" (a (b)) \"mx.example\"; none", &mut random);
+        assert!(
+            !verify::claims_authserv_id(&id, "other.example")
+                || id.windows(2).any(|two| two == b"=?")
+        );
+    }
+    // The mutations must reach beyond the first check.
+    assert!(seen.len() >= 8, "{seen:?}");
+}

@@ -1,0 +1,168 @@
+//! Test fixtures: a domain that signs with an independent library, and a verifier for its mail.
+
+use std::net::IpAddr;
+use std::sync::{Arc, LazyLock};
+
+use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
+use aws_lc_rs::rsa::{KeyPair, KeySize};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use dns::{Answer, Resolver, Scripted};
+use mail_auth::common::crypto::{Ed25519Key, RsaKey, Sha256, SigningKey};
+use mail_auth::common::headers::HeaderWriter;
+use mail_auth::dkim::{Canonicalization, DkimSigner};
+use message::Mailbox;
+use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
+use verify::{Outcome, Results, Verification, Verifier};
+
+/// The authorized address of `shop.example`, and an unrelated one.
+pub const OWN: &str = "192.0.2.1";
+pub const OTHER: &str = "198.51.100.7";
+/// The verification time, in seconds since the Unix epoch.
+pub const NOW: u64 = 1_800_000_000;
+
+pub const MESSAGE: &str = "From: Shop <news@shop.example>\r\nTo: ann@home.example\r\nSubject: Your order\r\n\
+    Content-Transfer-Encoding: 8bit\r\n\r\nDear Ann,\r\n\r\nit is  on its way. \r\nGr\u{fc}\u{df}e\r\n";
+
+static RSA: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let der: Pkcs8V1Der<'_> = KeyPair::generate(KeySize::Rsa2048)
+        .unwrap()
+        .as_der()
+        .unwrap();
+    der.as_ref().to_vec()
+});
+static ED25519: LazyLock<Vec<u8>> = LazyLock::new(|| Ed25519Key::generate_pkcs8().unwrap());
+
+fn rsa() -> RsaKey<Sha256> {
+    RsaKey::<Sha256>::from_key_der(PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(
+        RSA.as_slice(),
+    )))
+    .unwrap()
+}
+
+fn ed25519() -> Ed25519Key {
+    Ed25519Key::from_pkcs8_der(&ED25519).unwrap()
+}
+
+pub fn rsa_record() -> String {
+    format!("v=DKIM1; p={}", STANDARD.encode(rsa().public_key()))
+}
+
+pub fn ed25519_record() -> String {
+    format!(
+        "v=DKIM1; k=ed25519; p={}",
+        STANDARD.encode(ed25519().public_key())
+    )
+}
+
+pub fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+/// How a message is signed.
+#[derive(Clone, Copy)]
+pub struct Signing<'a> {
+    pub domain: &'a str,
+    /// `rsa` or `ed`.
+    pub selector: &'a str,
+    pub form: Canonicalization,
+    pub with_length: bool,
+}
+
+pub const SHOP: Signing<'_> = Signing {
+    domain: "shop.example",
+    selector: "ed",
+    form: Canonicalization::Relaxed,
+    with_length: false,
+};
+
+impl Signing<'_> {
+    /// Returns only the DKIM-Signature field for `message`.
+    pub fn field(self, message: &str) -> String {
+        match self.selector {
+            "rsa" => self.with_key(rsa(), message),
+            _ => self.with_key(ed25519(), message),
+        }
+    }
+
+    pub fn sign(self, message: &str) -> String {
+        self.field(message) + message
+    }
+
+    fn with_key(self, key: impl SigningKey, message: &str) -> String {
+        let signer = DkimSigner::from_key(key)
+            .domain(self.domain)
+            .selector(self.selector)
+            .headers(["From", "To", "Subject"])
+            .header_canonicalization(self.form)
+            .body_canonicalization(self.form)
+            .body_length(self.with_length);
+        signer.sign(message.as_bytes()).unwrap().to_header()
+    }
+}
+
+/// A scripted DNS in which `shop.example` publishes `p=reject`, and a verifier that uses it.
+pub struct Fixture {
+    pub zone: Arc<Scripted>,
+    pub verifier: Verifier,
+}
+
+impl Fixture {
+    pub fn new() -> Fixture {
+        let zone = Scripted::new()
+            .with_txt("shop.example", &["v=spf1 ip4:192.0.2.1 -all"])
+            .with_txt("mx.shop.example", &["v=spf1 a -all"])
+            .with_txt("_dmarc.shop.example", &["v=DMARC1; p=reject"])
+            .with_txt("list.example", &["v=spf1 ip4:198.51.100.7 -all"])
+            .with_addresses("mx.shop.example", &[ip(OWN)])
+            .with_ptr(ip(OWN), &["mx.shop.example"]);
+        let zone = Arc::new(zone);
+        let verifier = Verifier::new(Resolver::scripted(zone.clone()));
+        let world = Fixture { zone, verifier };
+        for domain in ["shop.example", "mail.shop.example", "list.example"] {
+            world.publish(&format!("rsa._domainkey.{domain}"), &[&rsa_record()]);
+            world.publish(&format!("ed._domainkey.{domain}"), &[&ed25519_record()]);
+        }
+        world
+    }
+
+    pub fn publish(&self, name: &str, records: &[&str]) {
+        let records = records.iter().map(|text| text.as_bytes().to_vec());
+        self.zone.set_txt(name, Answer::Found(records.collect()));
+    }
+
+    pub fn fail(&self, name: &str) {
+        let reason = "192.0.2.53 answers SERVFAIL".into();
+        self.zone.set_txt(name, Answer::TempFail(reason));
+    }
+
+    /// An empty sender is the null sender.
+    pub async fn receive(&self, client: &str, sender: &str, message: &str) -> Results {
+        let sender = (!sender.is_empty()).then(|| Mailbox::parse(sender, true).unwrap());
+        let begun = self
+            .verifier
+            .begin(ip(client), "mx.shop.example", sender.as_ref());
+        feed(begun, message.as_bytes(), usize::MAX).await
+    }
+
+    /// Verifies `message` as forwarded by a mailing list: SPF passes, but is not aligned with the
+    /// author.
+    pub async fn forwarded(&self, message: &str) -> Results {
+        self.receive(OTHER, "owner@list.example", message).await
+    }
+}
+
+/// Runs a verification, feeding the body in chunks of `piece` bytes.
+pub async fn feed(mut verification: Verification, message: &[u8], piece: usize) -> Results {
+    let end = message.windows(4).position(|four| four == b"\r\n\r\n");
+    let (header, body) = message.split_at(end.map_or(message.len(), |end| end + 4));
+    verification.header(header, NOW);
+    for piece in body.chunks(piece) {
+        verification.body(piece);
+    }
+    verification.finish().await
+}
+
+pub fn outcomes(results: &Results) -> Vec<Outcome> {
+    results.dkim.iter().map(|dkim| dkim.outcome).collect()
+}

@@ -1,0 +1,262 @@
+//! The store on real files, compared with plain lists of events. Failures name their seed.
+
+mod codec;
+mod faults;
+mod model;
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use events::{
+    Acceptance, Attempt, Counts, Detail, Dimension, Event, EventId, Feedback, Filter, Kind, Reason,
+    ReportQuery,
+};
+use message::Ulid;
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use crate::Store;
+use crate::format::rollup::{DAY_MS, HOUR_MS};
+use crate::shard::now_ms;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The events of one shard's log, over the three days before today.
+struct Log {
+    shard: u32,
+    last: u64,
+    events: Vec<Event>,
+}
+
+fn text(rng: &mut StdRng) -> Arc<str> {
+    match rng.random_range(0..5) {
+        0 => "".into(),
+        1 => "grüße\0\n".into(),
+        2 => format!("queued as {:X}", rng.random::<u64>()).into(),
+        3 => format!("{:x}.", rng.random::<u128>()).repeat(9).into(),
+        _ => format!("text {}", rng.random_range(0..9)).into(),
+    }
+}
+
+fn detail(rng: &mut StdRng, kind: Kind) -> Detail {
+    let reason = Reason::from_number(rng.random_range(0..10));
+    match kind {
+        _ if rng.random_bool(0.05) => Detail::None,
+        Kind::Accepted => Detail::Acceptance(Acceptance {
+            size: rng.random(),
+            client_address: text(rng),
+            principal: text(rng),
+            listener: text(rng),
+            tls: text(rng),
+            is_report: rng.random(),
+        }),
+        Kind::Held | Kind::Released | Kind::Dropped => Detail::Action {
+            actor: text(rng),
+            reason: text(rng),
+        },
+        Kind::LateBounce | Kind::Complained => Detail::Feedback(Feedback {
+            reporter: text(rng),
+            status: text(rng),
+            text: text(rng),
+            reason,
+        }),
+        _ => Detail::Attempt(Attempt {
+            number: rng.random(),
+            host: text(rng),
+            address: text(rng),
+            tls: text(rng),
+            code: rng.random(),
+            enhanced: text(rng),
+            text: text(rng),
+            reason,
+            smart_host: rng.random(),
+            duration_ms: rng.random(),
+            retry_ms: rng.random(),
+            ambiguous: rng.random(),
+            corrects: rng.random(),
+        }),
+    }
+}
+
+impl Log {
+    fn new(seed: u64, shard: u32, last: u64) -> Self {
+        let rng = &mut StdRng::seed_from_u64(seed * 256 + u64::from(shard));
+        let start_ms = (now_ms() / DAY_MS - 3) * DAY_MS;
+        let mut events = Vec::new();
+        for index in 1..=last {
+            let time_ms = start_ms + (index - 1) * 3 * DAY_MS / last;
+            for number in 0..rng.random_range(0..5) {
+                let kind = Kind::from_number(rng.random_range(1..13)).unwrap();
+                let message = index + rng.random_range(0..20);
+                let domain = [
+                    "@a.example",
+                    "@A.Example",
+                    "@bücher.example",
+                    "@c.example",
+                    "",
+                ][rng.random_range(0..5)];
+                events.push(Event {
+                    id: EventId {
+                        shard,
+                        index,
+                        number,
+                    },
+                    time_ms,
+                    kind,
+                    message: Ulid::from_parts(message, shard.into()),
+                    item: rng.random_range(0..3),
+                    recipient: format!("User{}{domain}", rng.random_range(0..300)).into(),
+                    sender: ["", "app@shop.example", "News@blog.example"][message as usize % 3]
+                        .into(),
+                    message_id: format!("<{message:08x}@shop.example>").into(),
+                    tenant: ["shop", "Shop", "blog"][rng.random_range(0..3)].into(),
+                    class: ["", "bulk"][rng.random_range(0..2)].into(),
+                    accepted_ms: time_ms - rng.random_range(0..100_000),
+                    node: text(rng),
+                    detail: detail(rng, kind),
+                });
+            }
+        }
+        Self {
+            shard,
+            last,
+            events,
+        }
+    }
+
+    fn between(&self, first: u64, last: u64) -> &[Event] {
+        let at = |index| self.events.partition_point(|event| event.id.index < index);
+        &self.events[at(first)..at(last + 1)]
+    }
+
+    fn append(&self, store: &Store, first: u64, last: u64) {
+        for start in (first..=last).step_by(7) {
+            let end = last.min(start + 6);
+            store.append(self.shard, start..=end, self.between(start, end).to_vec());
+        }
+    }
+
+    /// Checks that every event is either read and counted once or lies in a gap. Returns the gaps.
+    fn check(&self, store: &Store) -> Vec<Event> {
+        let read = read_all(store, self.shard, &Filter::default(), 997);
+        assert!(read.is_sorted_by(|a, b| a.id < b.id));
+        let (gaps, found): (Vec<_>, Vec<_>) =
+            read.into_iter().partition(|event| event.kind == Kind::Gap);
+        let hides = |gap: &Event, event: &Event| {
+            matches!(&gap.detail, Detail::Gap(it) if (it.first_index..=gap.id.index).contains(&event.id.index)
+                && (it.since_ms..=gap.time_ms).contains(&event.time_ms))
+        };
+        let kept = self
+            .events
+            .iter()
+            .filter(|event| !gaps.iter().any(|gap| hides(gap, event)));
+        assert!(kept.eq(&found), "events outside {gaps:?} differ");
+        check_report(
+            store,
+            &[self.shard],
+            &found,
+            &ReportQuery {
+                by: vec![Dimension::Domain],
+                ..ReportQuery::default()
+            },
+        );
+        gaps
+    }
+}
+
+fn read_all(store: &Store, shard: u32, filter: &Filter, limit: usize) -> Vec<Event> {
+    let (mut events, mut cursor) = (
+        Vec::new(),
+        EventId {
+            shard,
+            ..EventId::default()
+        },
+    );
+    loop {
+        let page = store.read(cursor, filter, limit).unwrap();
+        assert!(page.events.len() <= limit && page.next > cursor);
+        events.extend(page.events);
+        cursor = page.next;
+        if page.at_end {
+            return events;
+        }
+    }
+}
+
+fn check_report(store: &Store, shards: &[u32], events: &[Event], query: &ReportQuery) {
+    let is =
+        |wanted: &Option<String>, value: &str| wanted.as_ref().is_none_or(|wanted| wanted == value);
+    let (mut rows, mut total) = (BTreeMap::<Vec<String>, Counts>::new(), Counts::default());
+    let mut kinds = BTreeMap::<Kind, u64>::new();
+    for event in events {
+        let (domain, hour_ms) = (
+            event.domain().to_ascii_lowercase(),
+            event.time_ms / HOUR_MS * HOUR_MS,
+        );
+        let in_time =
+            hour_ms + HOUR_MS > query.since_ms && (query.until_ms == 0 || hour_ms < query.until_ms);
+        if in_time
+            && is(&query.tenant, &event.tenant)
+            && is(&query.class, &event.class)
+            && is(&query.domain, &domain)
+        {
+            let hour = || {
+                jiff::Timestamp::from_millisecond(hour_ms as i64)
+                    .unwrap()
+                    .to_string()
+            };
+            let key = query.by.iter().map(|dimension| match dimension {
+                Dimension::Domain => domain.clone(),
+                Dimension::Tenant => event.tenant.to_string(),
+                Dimension::Class => event.class.to_string(),
+                Dimension::Day => hour()[..10].to_owned(),
+                Dimension::Hour => hour(),
+            });
+            rows.entry(key.collect()).or_default().add(event);
+            total.add(event);
+            *kinds.entry(event.kind).or_default() += 1;
+        }
+    }
+    let mut rows: Vec<_> = rows.into_iter().collect();
+    rows.sort_by_key(|(_, counts)| {
+        std::cmp::Reverse((counts.by_kind(Kind::Accepted), counts.events()))
+    });
+    if query.top > 0 {
+        rows.truncate(query.top);
+    }
+    let table = store.report(shards, query).unwrap();
+    assert!(table.rows == rows && table.total == total, "{query:?}");
+    assert!(
+        kinds
+            .into_iter()
+            .all(|(kind, count)| table.total.by_kind(kind) == count)
+    );
+}
+
+fn files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(directory)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let mut paths: Vec<_> = paths
+        .filter(|path| path.to_str().unwrap().ends_with(suffix))
+        .collect();
+    paths.sort();
+    paths
+}
+
+/// Flips a bit, zeroes a stretch or cuts the end off, at or after `from`.
+fn damage(rng: &mut StdRng, bytes: &mut Vec<u8>, from: usize) {
+    if from < bytes.len() {
+        let at = rng.random_range(from..bytes.len());
+        match rng.random_range(0..3) {
+            0 => bytes[at] ^= 1 << rng.random_range(0..8),
+            1 => bytes[at..]
+                .iter_mut()
+                .take(512)
+                .for_each(|octet| *octet = 0),
+            _ => bytes.truncate(at),
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Schedules chunks of large bodies into the log, a few at a time and round-robin across uploads.
+//!
+//! The limit is on entries in flight, not on uploads, because a slow client may take an hour and
+//! must not hold a slot meanwhile. Small entries get the disk and network between chunks.
+
+use std::collections::{HashMap, VecDeque};
+
+use bytes::Bytes;
+use message::Ulid;
+
+use crate::RequestId;
+
+/// Maximum proposed but unapplied chunk entries per shard. That is at most 4 MiB, or tens of
+/// milliseconds of disk time ahead of a small entry.
+pub const CHUNKS_IN_FLIGHT_MAX: usize = 4;
+
+/// A body chunk waiting to be proposed. Its bytes count against the node's admission limit
+/// (`queue-node/src/serve`) until the request is answered.
+pub struct Chunk {
+    /// The message ID.
+    pub message: Ulid,
+    /// The chunk number.
+    pub seq: u32,
+    /// The chunk's bytes.
+    pub data: Bytes,
+    /// The request to answer.
+    pub request: RequestId,
+}
+
+/// One shard's queue of body chunks waiting to be proposed.
+#[derive(Default)]
+pub struct ChunkQueue {
+    in_flight: usize,
+    /// Uploads with waiting chunks, in round-robin order.
+    ring: VecDeque<Ulid>,
+    waiting: HashMap<Ulid, VecDeque<Chunk>>,
+}
+
+impl ChunkQueue {
+    /// Queues a chunk.
+    pub fn push(&mut self, chunk: Chunk) {
+        let message = chunk.message;
+        let of_upload = self.waiting.entry(message).or_default();
+        if of_upload.is_empty() {
+            self.ring.push_back(message);
+        }
+        of_upload.push_back(chunk);
+    }
+
+    /// Returns the next chunk that may be proposed. It counts as in flight until
+    /// [`ChunkQueue::complete_one`].
+    pub fn next(&mut self) -> Option<Chunk> {
+        if self.in_flight >= CHUNKS_IN_FLIGHT_MAX {
+            return None;
+        }
+        let message = self.ring.pop_front()?;
+        let of_upload = self.waiting.get_mut(&message)?;
+        let chunk = of_upload.pop_front()?;
+        if of_upload.is_empty() {
+            self.waiting.remove(&message);
+        } else {
+            self.ring.push_back(message);
+        }
+        self.in_flight += 1;
+        Some(chunk)
+    }
+
+    /// Records that a proposed chunk was applied or failed.
+    pub fn complete_one(&mut self) {
+        self.in_flight = self.in_flight.saturating_sub(1);
+    }
+
+    /// Removes and returns the chunks that were never proposed.
+    pub fn drain(&mut self) -> Vec<Chunk> {
+        let waiting = &mut self.waiting;
+        let uploads = self.ring.drain(..);
+        uploads
+            .filter_map(|message| waiting.remove(&message))
+            .flatten()
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chunk(upload: u128, seq: u32) -> Chunk {
+        Chunk {
+            message: Ulid::from_parts(1, upload),
+            seq,
+            data: Bytes::new(),
+            request: 0,
+        }
+    }
+
+    #[test]
+    fn four_in_flight_and_every_upload_has_its_turn() {
+        let mut chunks = ChunkQueue::default();
+        for seq in 0..6 {
+            chunks.push(chunk(1, seq));
+        }
+        chunks.push(chunk(2, 0));
+        chunks.push(chunk(3, 0));
+        let mut order = Vec::new();
+        while let Some(chunk) = chunks.next() {
+            order.push((chunk.message.random(), chunk.seq));
+        }
+        assert_eq!(order, [(1, 0), (2, 0), (3, 0), (1, 1)]);
+        assert!(chunks.next().is_none(), "four are in flight");
+        chunks.complete_one();
+        assert_eq!(chunks.next().map(|chunk| chunk.seq), Some(2));
+        assert_eq!(chunks.drain().len(), 3, "the rest was never proposed");
+        chunks.complete_one();
+        assert!(chunks.next().is_none(), "nothing waits");
+    }
+}

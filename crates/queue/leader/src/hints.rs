@@ -1,0 +1,201 @@
+//! Routes Lease stream requests to shard leaders, and handles hints: a delivery node's flow control
+//! preferences. Hints change only the scheduler and are not written to the log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use message::Destination;
+use proto::v1;
+use proto::v1::lease_request::What as Request;
+use queue::{Item, ItemId, LaneKey, LeaseSessionId, Message, Timestamp};
+
+use super::{Leader, Streams};
+use crate::StreamId;
+
+/// Maximum bytes in the reason for pausing a destination or lane. There may be 100,000 such
+/// reasons.
+const REASON_BYTES_MAX: usize = 200;
+
+/// Maximum total bytes of a parked lane's destination, class and tenant, to bound memory. Each is
+/// at most as long as a DNS name.
+const LANE_NAMES_MAX: usize = 3 * 255;
+
+/// Items that a node may report as waiting for a limit: twice what it can lease.
+const LIMITED_ITEMS_MAX: usize = 4_000;
+
+/// A delivery node's flow control preference for one lease session.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Hint {
+    /// The accepted mail classes. Empty means all.
+    Classes(Vec<Arc<str>>),
+    /// Maximum unsettled items per lane of a destination.
+    Window(Destination, u32),
+    /// Pauses a destination.
+    Busy {
+        /// The destination.
+        destination: Destination,
+        /// Duration of the pause. 0 ends it.
+        for_ms: u32,
+        /// True if the hosts are deferring mail, false if none is reachable.
+        is_reachable: bool,
+        /// Human-readable reason. May be empty.
+        why: Arc<str>,
+    },
+    /// Pauses one lane: a tenant's mail of one class for one destination.
+    Park {
+        /// The lane.
+        lane: LaneKey,
+        /// Duration of the pause. 0 ends it.
+        for_ms: u32,
+        /// Human-readable reason. May be empty.
+        why: Arc<str>,
+    },
+}
+
+/// What the caller must do with a request after [`Streams::route`].
+#[derive(Clone, PartialEq, Debug)]
+pub enum RouteAction {
+    /// The request is fully handled.
+    Done,
+    /// Pass the request to this shard's [`Leader::lease_request`]. If this node does not lead the
+    /// shard, respond with `NotLeader`.
+    Request(u32, Request),
+    /// Pass the hint to [`Leader::hint`] for each of these shards that this node leads.
+    Hint(Vec<(u32, LeaseSessionId)>, Hint),
+}
+
+impl Streams {
+    /// Applies a request's stream-level changes and returns which shard leaders must handle it.
+    pub fn route(&mut self, id: StreamId, request: Request) -> RouteAction {
+        let shard = match &request {
+            Request::Open(open) => open.shard,
+            Request::Reattach(reattach) => reattach.shard,
+            Request::Keepalive(keepalive) => keepalive.shard,
+            Request::Extend(extend) => extend.shard,
+            Request::Retry(retry) => retry.shard,
+            Request::Credit(credit) if self.credit(id, credit) => {
+                let classes = self.get(id).map(|stream| stream.classes.clone());
+                return self.address(id, None, Hint::Classes(classes.unwrap_or_default()));
+            }
+            Request::Window(window) => {
+                let destination = Destination::from_canonical(&window.destination);
+                self.window(id, &destination, window.items);
+                return self.address(id, None, Hint::Window(destination, window.items));
+            }
+            Request::Busy(busy) => {
+                let only = busy.lane.as_ref().map(|lane| lane.shard);
+                return busy_hint(busy)
+                    .map_or(RouteAction::Done, |hint| self.address(id, only, hint));
+            }
+            Request::Limited(limited) => {
+                if let Some(stream) = self.get(id) {
+                    stream.limited = limits_by_item(limited);
+                }
+                return RouteAction::Done;
+            }
+            Request::Credit(_) | Request::Hello(_) => return RouteAction::Done,
+        };
+        RouteAction::Request(shard, request)
+    }
+
+    /// Addresses a hint to all of the stream's lease sessions, or to that of shard `only`.
+    fn address(&mut self, id: StreamId, only: Option<u32>, hint: Hint) -> RouteAction {
+        let Some(stream) = self.get(id) else {
+            return RouteAction::Done;
+        };
+        let shards = only.map_or(0..=u32::MAX, |shard| shard..=shard);
+        let sessions = stream.sessions.range(shards);
+        let sessions = sessions.map(|(shard, session)| (*shard, *session));
+        RouteAction::Hint(sessions.collect(), hint)
+    }
+}
+
+fn limits_by_item(limited: &v1::LimitedItems) -> BTreeMap<ItemId, Arc<str>> {
+    let all = limited.groups.iter().flat_map(|group| {
+        let limit: Arc<str> =
+            group.limit[..group.limit.floor_char_boundary(REASON_BYTES_MAX)].into();
+        let items = group.items.iter().filter_map(super::lease::item_id);
+        items.map(move |item| (item, limit.clone()))
+    });
+    all.take(LIMITED_ITEMS_MAX).collect()
+}
+
+/// Converts a busy report to a hint. Returns `None` if its lane names are too long to be valid.
+fn busy_hint(busy: &v1::DestinationBusy) -> Option<Hint> {
+    let destination = Destination::from_canonical(&busy.destination);
+    let why: Arc<str> =
+        Arc::from(&busy.reason[..busy.reason.floor_char_boundary(REASON_BYTES_MAX)]);
+    let for_ms = busy.for_ms;
+    let Some(lane) = &busy.lane else {
+        return Some(Hint::Busy {
+            destination,
+            for_ms,
+            is_reachable: busy.answers,
+            why,
+        });
+    };
+    if busy.destination.len() + lane.class.len() + lane.tenant.len() > LANE_NAMES_MAX {
+        return None;
+    }
+    let lane = LaneKey {
+        destination,
+        class: lane.class.as_str().into(),
+        tenant: lane.tenant.as_str().into(),
+    };
+    Some(Hint::Park { lane, for_ms, why })
+}
+
+impl Leader {
+    /// Applies a node's hint to one of this shard's lease sessions.
+    pub fn hint(&mut self, session: LeaseSessionId, hint: &Hint, now: Instant) {
+        match hint {
+            Hint::Classes(classes) => self.scheduler.connect(session, classes.clone()),
+            Hint::Window(destination, items) => self.scheduler.window(session, destination, *items),
+            Hint::Busy {
+                destination,
+                for_ms,
+                is_reachable,
+                why,
+            } => {
+                self.busy(session, destination, *for_ms, now);
+                if *is_reachable {
+                    self.scheduler.mark_reachable(session, destination);
+                }
+                if !why.is_empty() {
+                    self.scheduler.set_busy_reason(session, destination, why);
+                }
+            }
+            Hint::Park {
+                lane, for_ms: 0, ..
+            } => self.scheduler.unpark(session, lane),
+            Hint::Park { lane, for_ms, why } => {
+                let until = self.time(now).plus(u64::from(*for_ms));
+                self.scheduler.park(session, lane, until, why.clone());
+            }
+        }
+    }
+
+    /// Stops leasing a destination's items to a session for `for_ms`, while its node backs off.
+    pub(super) fn busy(
+        &mut self,
+        session: LeaseSessionId,
+        destination: &Destination,
+        for_ms: u32,
+        now: Instant,
+    ) {
+        let until = self.time(now).plus(u64::from(for_ms));
+        self.scheduler.busy(session, destination, until);
+    }
+
+    /// If the destination is paused for all delivery nodes, returns until when and why.
+    pub fn destination_pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
+        self.scheduler.destination_pause(destination)
+    }
+
+    /// If the item's destination or lane is paused for all delivery nodes, returns until when and
+    /// why.
+    pub fn item_pause(&self, item: &Item, message: &Message) -> Option<(Timestamp, Arc<str>)> {
+        self.scheduler.lane_pause(&item.lane(message))
+    }
+}

@@ -1,0 +1,194 @@
+//! The request and output types exchanged between a leader and its driver.
+
+use bytes::Bytes;
+use proto::v1;
+use proto::v1::append_request::What;
+use queue::MessageFacts;
+use queue::control::Placement;
+use replica::node::ProposalRejection;
+use replica::wire::log::{chunk_from_append, facts_from_append};
+
+/// Identifies a proposal until its outcome is known. Unique within a process.
+pub type Ticket = u64;
+
+/// Identifies a request to a shard's leader until it is answered. Unique within a process.
+pub type RequestId = u64;
+
+/// Identifies a Lease stream within a process.
+pub type StreamId = u64;
+
+/// Why a proposal failed or has an unknown outcome.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ProposalFailure {
+    /// This node does not lead the group; nothing was written.
+    NotLeader,
+    /// The group cannot take more proposals right now. Nothing was written.
+    Busy,
+    /// Leadership was lost in flight. The entry may have been written.
+    Unknown,
+}
+
+impl From<ProposalRejection> for ProposalFailure {
+    fn from(refusal: ProposalRejection) -> ProposalFailure {
+        match refusal {
+            ProposalRejection::NotLeader { .. } => ProposalFailure::NotLeader,
+            ProposalRejection::Busy => ProposalFailure::Busy,
+        }
+    }
+}
+
+impl ProposalFailure {
+    /// The answer to an append whose proposal failed in this way.
+    pub fn append_outcome(self) -> v1::AppendOutcome {
+        match self {
+            ProposalFailure::NotLeader => v1::AppendOutcome::NotLeader,
+            ProposalFailure::Busy => v1::AppendOutcome::Busy,
+            ProposalFailure::Unknown => v1::AppendOutcome::Unknown,
+        }
+    }
+}
+
+/// The kinds of Append requests.
+#[derive(Clone, Debug)]
+pub enum AppendKind {
+    /// A message; its body is here or came in chunks.
+    Message {
+        /// The validated envelope and metadata.
+        facts: Box<MessageFacts>,
+        /// The body, unless it came in chunks.
+        body: Bytes,
+    },
+    /// A chunk of a large body.
+    Chunk {
+        /// The message ID.
+        message: message::Ulid,
+        /// The chunk number.
+        seq: u32,
+        /// The chunk's bytes.
+        data: Bytes,
+    },
+    /// Discards the chunks uploaded for this message.
+    Abandon(message::Ulid),
+}
+
+impl AppendKind {
+    /// Validates and converts an edge's request.
+    ///
+    /// # Errors
+    /// Describes how the request violates the protocol.
+    pub fn from_wire(what: Option<What>) -> Result<AppendKind, String> {
+        match what {
+            Some(What::Append(append)) => {
+                let (facts, body) = facts_from_append(append).map_err(|e| e.to_string())?;
+                let facts = Box::new(facts);
+                Ok(AppendKind::Message { facts, body })
+            }
+            Some(What::Chunk(chunk)) => {
+                let message = chunk_from_append(&chunk).map_err(|e| e.to_string())?;
+                let (seq, data) = (chunk.seq, chunk.data);
+                Ok(AppendKind::Chunk { message, seq, data })
+            }
+            Some(What::Abandon(abandon)) => {
+                let message = replica::wire::log::message_id(&abandon.message);
+                Ok(AppendKind::Abandon(message.map_err(|e| e.to_string())?))
+            }
+            None => Err("the request holds neither a message nor a chunk".to_owned()),
+        }
+    }
+}
+
+/// Identifies one handout, a transmission of a leased item to its node. The same lease may be
+/// resent on another stream or by the next leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HandoutId {
+    /// The Lease stream used.
+    pub stream: StreamId,
+    /// The leader's term.
+    pub term: u64,
+    /// How many times a lease session of the shard had attached to the stream.
+    pub attachment: u64,
+    /// Why the item is being sent.
+    pub occasion: HandoutReason,
+    /// Whether this is a retry after a failed body read.
+    pub is_retry: bool,
+    /// Bytes charged to the stream's credit.
+    pub bytes: u64,
+}
+
+/// Why a leased item is sent to its delivery node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HandoutReason {
+    /// The item's lease grant was applied.
+    Granted,
+    /// The node reattached without listing the item. An earlier handout may have been in flight.
+    Unlisted,
+}
+
+/// A message to send on a Lease stream.
+#[derive(Clone, Debug)]
+pub enum Outgoing {
+    /// An event that is ready to send.
+    Event(Box<v1::LeaseEvent>),
+    /// A handout whose body is to be read from the log first.
+    Read {
+        /// The handout, its body empty.
+        event: Box<v1::LeaseEvent>,
+        /// The body's location in the log.
+        pieces: Vec<BodyPiece>,
+        /// The handout's ID.
+        id: HandoutId,
+    },
+}
+
+/// A leased item that could not be sent, because its body was unreadable or failed the digest
+/// check.
+#[derive(Debug)]
+pub struct UnreadableBody {
+    /// The shard.
+    pub shard: u32,
+    /// The queue item.
+    pub item: queue::ItemId,
+    /// The lease token.
+    pub token: queue::LeaseToken,
+    /// The lease session.
+    pub session: queue::LeaseSessionId,
+    /// The handout's ID.
+    pub id: HandoutId,
+    /// Human-readable reason.
+    pub reason: String,
+}
+
+/// The location of part of a body within a log entry's data.
+#[derive(Clone, Copy, Debug)]
+pub struct BodyPiece {
+    /// Raft index of the entry.
+    pub index: u64,
+    /// The entry's location in the log.
+    pub location: wal::Location,
+    /// Byte offset into the entry's data.
+    pub offset: u64,
+    /// Length in bytes.
+    pub length: u64,
+}
+
+/// One group's desired placement, as sent by the control group's leader to every node.
+#[derive(Clone, PartialEq, Debug)]
+pub struct GroupOrder {
+    /// The group number.
+    pub group: u32,
+    /// The desired placement.
+    pub placement: Placement,
+    /// Whether the group's members exactly match the placement.
+    pub settled: bool,
+    /// The group's initial peers.
+    pub first: Vec<u64>,
+}
+
+/// Config for DSNs and for logging of addresses.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ReportSettings {
+    /// The domains that DSNs are sent from.
+    pub reports: resource::DsnSenderDomains,
+    /// How much of a mail address the log shows.
+    pub log_addresses: message::AddressDetail,
+}

@@ -1,0 +1,270 @@
+//! The Lease streams that delivery nodes have open to this node, for all shards it leads.
+//!
+//! A stream is a connection, while a lease session is recorded in the log and can outlive its
+//! streams. Credit belongs to the stream and is lost when it closes.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use message::Destination;
+use proto::v1;
+use proto::v1::lease_event::What;
+use queue::{ItemId, LeaseSessionId};
+
+use super::LeaderOutput;
+use crate::StreamId;
+
+/// One Lease stream.
+pub struct LeaseStream {
+    /// The stream's ID within the process.
+    pub id: StreamId,
+    /// The node's name.
+    pub node: Arc<str>,
+    /// Identifies the node's process.
+    pub incarnation: [u8; 16],
+    /// Boot ID of the node's kernel.
+    pub boot_id: Arc<str>,
+    /// Items that may still be handed out.
+    pub credit_items: u64,
+    /// The newest state machine version that the node supports.
+    pub supported_version: u32,
+    /// Remaining byte credit. The last item may overdraw it.
+    pub credit_bytes: i64,
+    /// Accepted mail classes. Empty means all.
+    pub classes: Vec<Arc<str>>,
+    /// The attached lease sessions, by shard.
+    pub sessions: BTreeMap<u32, LeaseSessionId>,
+    /// How many times a lease session has attached to the stream, by shard.
+    pub attachments: BTreeMap<u32, u64>,
+    /// Maximum unsettled items per lane and shard, by destination.
+    pub windows: BTreeMap<Destination, u32>,
+    /// Items that the node last reported as waiting for a limit, each with that limit.
+    pub limited: BTreeMap<ItemId, Arc<str>>,
+}
+
+/// All Lease streams open on this node.
+#[derive(Default)]
+pub struct Streams {
+    streams: BTreeMap<StreamId, LeaseStream>,
+    attached: BTreeMap<(u32, LeaseSessionId), StreamId>,
+}
+
+/// Maximum destination windows per stream. Further destinations use the default.
+const WINDOWS_MAX: usize = 100_000;
+
+/// Maximum item credit per stream. Bounds the leased items buffered for a node that grants credit
+/// but never reads. No other events accumulate on their own.
+const CREDIT_ITEMS_MAX: u64 = 20_000;
+
+/// Maximum byte credit per stream. Most of these bytes are shared with the entry cache.
+const CREDIT_BYTES_MAX: i64 = 256 << 20;
+
+impl Streams {
+    /// Registers a new stream.
+    pub fn connected(&mut self, id: StreamId, hello: &v1::LeaseHello) {
+        let stream = LeaseStream {
+            id,
+            node: hello.node.as_str().into(),
+            incarnation: hello.incarnation.as_ref().try_into().unwrap_or_default(),
+            boot_id: hello.boot_id.as_str().into(),
+            credit_items: 0,
+            supported_version: proto::version::state_machine(hello.state_machine),
+            credit_bytes: 0,
+            classes: Vec::new(),
+            sessions: BTreeMap::new(),
+            attachments: BTreeMap::new(),
+            windows: BTreeMap::new(),
+            limited: BTreeMap::new(),
+        };
+        self.streams.insert(id, stream);
+    }
+
+    /// Removes a stream. Returns the shards and lease sessions that are now unattached.
+    pub fn disconnected(&mut self, id: StreamId) -> Vec<(u32, LeaseSessionId)> {
+        let Some(stream) = self.streams.remove(&id) else {
+            return Vec::new();
+        };
+        let mut left: Vec<_> = stream.sessions.into_iter().collect();
+        left.retain(|key| self.attached.get(key) == Some(&id));
+        for key in &left {
+            self.attached.remove(key);
+        }
+        left
+    }
+
+    /// Returns the stream with this ID.
+    pub fn get(&mut self, id: StreamId) -> Option<&mut LeaseStream> {
+        self.streams.get_mut(&id)
+    }
+
+    /// Attaches a lease session to a stream, replacing any earlier attachment.
+    pub fn attach(&mut self, id: StreamId, shard: u32, session: LeaseSessionId) {
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
+        *stream.attachments.entry(shard).or_default() += 1;
+        if let Some(before) = stream.sessions.insert(shard, session) {
+            self.attached.remove(&(shard, before));
+        }
+        if let Some(other) = self.attached.insert((shard, session), id)
+            && other != id
+            && let Some(other) = self.streams.get_mut(&other)
+        {
+            other.sessions.remove(&shard);
+        }
+    }
+
+    /// Returns the stream that a lease session is attached to, if any.
+    pub fn for_session(&mut self, shard: u32, session: LeaseSessionId) -> Option<&mut LeaseStream> {
+        let id = self.attached.get(&(shard, session))?;
+        self.streams.get_mut(id)
+    }
+
+    /// [`LeaseStream::limited`] of a lease session's stream. It has items of other shards too.
+    pub fn limited(
+        &self,
+        shard: u32,
+        session: LeaseSessionId,
+    ) -> Option<&BTreeMap<ItemId, Arc<str>>> {
+        let id = self.attached.get(&(shard, session))?;
+        Some(&self.streams.get(id)?.limited)
+    }
+
+    /// The attached lease sessions of a shard.
+    pub fn sessions_of(&self, shard: u32) -> Vec<LeaseSessionId> {
+        let from = (shard, LeaseSessionId(0));
+        let to = (shard, LeaseSessionId(u64::MAX));
+        self.attached
+            .range(from..=to)
+            .map(|((_, session), _)| *session)
+            .collect()
+    }
+
+    /// Whether any stream could take an item.
+    pub fn has_credit(&self) -> bool {
+        self.streams
+            .values()
+            .any(|s| s.credit_items > 0 && s.credit_bytes > 0 && !s.sessions.is_empty())
+    }
+
+    /// Adds credit; `true`: the classes that the node takes changed.
+    pub fn credit(&mut self, id: StreamId, credit: &v1::Credit) -> bool {
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return false;
+        };
+        let items = stream.credit_items.saturating_add(u64::from(credit.items));
+        stream.credit_items = items.min(CREDIT_ITEMS_MAX);
+        let bytes = i64::try_from(credit.bytes).unwrap_or(i64::MAX);
+        stream.credit_bytes = stream
+            .credit_bytes
+            .saturating_add(bytes)
+            .min(CREDIT_BYTES_MAX);
+        let classes: Vec<Arc<str>> = credit.classes.iter().map(|c| c.as_str().into()).collect();
+        let changed = classes != stream.classes;
+        stream.classes = classes;
+        changed
+    }
+
+    /// Gives back the credit of a grant that was not made.
+    pub fn refund(&mut self, id: StreamId, bytes: u64) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.credit_items += 1;
+            stream.credit_bytes = stream.credit_bytes.saturating_add(bytes as i64);
+        }
+    }
+
+    /// Sets the window of a destination.
+    pub fn window(&mut self, id: StreamId, destination: &Destination, items: u32) {
+        let Some(stream) = self.streams.get_mut(&id) else {
+            return;
+        };
+        if stream.windows.len() < WINDOWS_MAX || stream.windows.contains_key(destination) {
+            stream.windows.insert(destination.clone(), items);
+        }
+    }
+
+    /// Sends an event on the stream of a lease session.
+    pub fn send(
+        &mut self,
+        shard: u32,
+        session: LeaseSessionId,
+        what: What,
+        out: &mut LeaderOutput,
+    ) {
+        if let Some(id) = self.attached.get(&(shard, session)) {
+            out.event(*id, shard, what);
+        }
+    }
+
+    /// Tells a session's node to abort an item whose lease it has lost.
+    pub fn revoke(
+        &mut self,
+        shard: u32,
+        session: LeaseSessionId,
+        item: ItemId,
+        out: &mut LeaderOutput,
+    ) {
+        let revoke = What::Revoke(super::lease::item_ref(item));
+        self.send(shard, session, revoke, out);
+    }
+
+    /// Notifies the node that a lease session has ended, and detaches it.
+    pub fn session_ended(
+        &mut self,
+        shard: u32,
+        session: LeaseSessionId,
+        reason: &str,
+        out: &mut LeaderOutput,
+    ) {
+        let ended = v1::SessionEnded {
+            session: session.0,
+            reason: reason.to_owned(),
+        };
+        self.send(shard, session, What::Ended(ended), out);
+        if let Some(id) = self.attached.remove(&(shard, session))
+            && let Some(stream) = self.streams.get_mut(&id)
+        {
+            stream.sessions.remove(&shard);
+        }
+    }
+
+    /// Detaches a shard's sessions after this node gains or loses its leadership, so that they
+    /// reattach.
+    pub fn leader_changed(&mut self, shard: u32, out: &mut LeaderOutput) {
+        for session in self.sessions_of(shard) {
+            let not_leader = v1::NotLeader {
+                leader_address: String::new(),
+            };
+            self.send(shard, session, What::NotLeader(not_leader), out);
+            if let Some(id) = self.attached.remove(&(shard, session))
+                && let Some(stream) = self.streams.get_mut(&id)
+            {
+                stream.sessions.remove(&shard);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credit_is_capped() {
+        let mut streams = Streams::default();
+        streams.connected(1, &v1::LeaseHello::default());
+        for _ in 0..3 {
+            let all = v1::Credit {
+                items: u32::MAX,
+                bytes: u64::MAX,
+                classes: Vec::new(),
+            };
+            streams.credit(1, &all);
+        }
+        let stream = streams.get(1).unwrap();
+        assert_eq!(
+            (stream.credit_items, stream.credit_bytes),
+            (CREDIT_ITEMS_MAX, CREDIT_BYTES_MAX)
+        );
+    }
+}

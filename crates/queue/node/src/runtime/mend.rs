@@ -1,0 +1,411 @@
+//! Repairs corrupt bodies from other replicas.
+//!
+//! A committed entry is identical on every replica (Raft log matching), so (group, index)
+//! identifies its bytes. The response's digest verifies the transfer, and the digests in the
+//! message rows verify the content end to end. Bodies that the durable state refers to are
+//! rewritten and their rows updated; others are ignored. No repair state is persisted, because
+//! startup scans the whole log and finds the corruption again.
+
+mod proof;
+mod repair;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use message::Digester;
+use proto::v1;
+use rpc::grpc::peer_client::PeerClient;
+use tokio::sync::{Notify, Semaphore};
+use tonic::transport::Channel;
+
+use super::{Handshake, Helpers};
+use crate::config::Config;
+use crate::peer;
+use leader::BodyPiece;
+use replica::collect::{BodyReadError, edge_digest};
+use replica::node::FetchEntry;
+use replica::state::StoredBodies;
+use wal::{Location, LogReader, ReadError};
+
+/// Maximum corrupt bodies tracked: about 64 GB of mail. More than that indicates a lost disk. The
+/// scrubber and the next startup find the rest.
+pub const DAMAGED_MAX: usize = 65_536;
+
+/// Maximum concurrent fetches that a node sends or serves. Each is at most 1.25 MiB.
+pub const FETCHES_AT_ONCE: usize = 4;
+
+/// Timeout for a fetch from one replica.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// First pin ID for repairs, above those used elsewhere.
+const FIRST_PIN: u64 = 1 << 62;
+
+/// Fetches locally unreadable bodies from other replicas and repairs them. Clones share state.
+#[derive(Clone)]
+pub struct BodyRepairer {
+    inner: Arc<Inner>,
+}
+
+struct Inner {
+    own: peer::Sender,
+    handshake: Handshake,
+    config: Config,
+    tokio: tokio::runtime::Handle,
+    channels: Mutex<BTreeMap<(u64, String), Channel>>,
+    fetch_permits: Semaphore,
+    /// Locations of the corrupt entries, by (group, index).
+    damaged: Mutex<BTreeMap<(u32, u64), Location>>,
+    found: Notify,
+    next_pin: AtomicU64,
+    reader: LogReader,
+    /// Weak: a repair that still waits when the node closes must not keep the metadata open.
+    rows: Weak<StoredBodies>,
+    helpers: Helpers,
+}
+
+/// Data of a damaged entry, and from which node it came.
+struct Fetched {
+    node: u64,
+    context: Bytes,
+    data: Bytes,
+}
+
+impl BodyRepairer {
+    /// Creates a repairer for the given log and rows. Must be called inside a tokio runtime.
+    pub fn new(
+        handshake: Handshake,
+        config: Config,
+        reader: LogReader,
+        rows: &Arc<StoredBodies>,
+        helpers: Helpers,
+    ) -> BodyRepairer {
+        let inner = Inner {
+            reader,
+            rows: Arc::downgrade(rows),
+            helpers,
+            own: handshake.sender(),
+            handshake,
+            config,
+            tokio: tokio::runtime::Handle::current(),
+            channels: Mutex::default(),
+            fetch_permits: Semaphore::new(FETCHES_AT_ONCE),
+            damaged: Mutex::default(),
+            found: Notify::new(),
+            next_pin: AtomicU64::new(FIRST_PIN),
+        };
+        BodyRepairer {
+            inner: Arc::new(inner),
+        }
+    }
+
+    /// Reports that the entry at `location` is corrupt. It is repaired if anything refers to it.
+    pub fn report(&self, group: u32, index: u64, location: Location) {
+        let mut damaged = self.damaged();
+        if damaged.len() >= DAMAGED_MAX && !damaged.contains_key(&(group, index)) {
+            metrics::counter!("postroad_bodies_damaged_ignored_total").increment(1);
+            return;
+        }
+        if damaged.insert((group, index), location) != Some(location) {
+            metrics::counter!("postroad_bodies_damaged_total").increment(1);
+            tracing::error!(
+                group,
+                index,
+                segment = location.segment,
+                offset = location.offset,
+                "a log entry is damaged on this disk; it is fetched from another replica if it is still needed"
+            );
+        }
+        metrics::gauge!("postroad_bodies_damaged").set(damaged.len() as f64);
+        drop(damaged);
+        self.inner.found.notify_one();
+    }
+
+    /// A number for [`wal::Segments::pin`].
+    pub fn next_pin(&self) -> u64 {
+        self.inner.next_pin.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Reports a body as corrupt and fetches the requested piece from another replica.
+    ///
+    /// # Errors
+    /// Returns a message if the segment was recycled, which is not corruption, or if no replica has
+    /// the body.
+    pub async fn fetch_piece(
+        &self,
+        group: u32,
+        piece: &BodyPiece,
+        unread: &BodyReadError,
+    ) -> Result<Bytes, String> {
+        let BodyReadError { location, error } = unread;
+        if matches!(error, ReadError::Recycled { .. }) {
+            return Err(error.to_string());
+        }
+        // Use the last location tried, since the garbage collector may have moved the body.
+        self.report(group, piece.index, *location);
+        let fetched = self.fetch(group, piece.index, *location, None).await;
+        let data = fetched.map_err(|reason| format!("{error}; {reason}"))?.data;
+        let range = usize::try_from(piece.offset)
+            .ok()
+            .zip(usize::try_from(piece.length).ok())
+            .and_then(|(from, length)| Some(from..from.checked_add(length)?))
+            .filter(|range| range.end <= data.len());
+        range
+            .map(|range| data.slice(range))
+            .ok_or_else(|| "the reference reaches beyond the entry's data".to_owned())
+    }
+
+    /// Blocking version of [`BodyRepairer::fetch_piece`].
+    ///
+    /// # Errors
+    /// See [`BodyRepairer::fetch_piece`].
+    pub fn fetch_piece_blocking(
+        &self,
+        group: u32,
+        piece: &BodyPiece,
+        unread: &BodyReadError,
+    ) -> Result<Bytes, String> {
+        let tokio = &self.inner.tokio;
+        tokio.block_on(self.fetch_piece(group, piece, unread))
+    }
+
+    /// Fetches a whole entry from another replica for a lagging follower. Blocks, so call it on a
+    /// dedicated thread.
+    ///
+    /// # Errors
+    /// See [`BodyRepairer::fetch_piece`].
+    pub fn fetch_entry_blocking(
+        &self,
+        group: u32,
+        entry: &FetchEntry,
+        error: &ReadError,
+    ) -> Result<(Bytes, Bytes), String> {
+        if matches!(error, ReadError::Recycled { .. }) {
+            return Err(error.to_string());
+        }
+        self.report(group, entry.index, entry.location);
+        let whole = self.fetch(group, entry.index, entry.location, Some(entry.term));
+        let fetched = self.inner.tokio.block_on(whole);
+        let fetched = fetched.map_err(|reason| format!("{error}; {reason}"))?;
+        Ok((fetched.context, fetched.data))
+    }
+
+    /// Fetches a whole body from another replica for a snapshot. Its segment is pinned, so any read
+    /// error means corruption. Blocks, so call it on a dedicated thread.
+    ///
+    /// # Errors
+    /// Returns a message if no replica has the body.
+    pub fn fetch_body_blocking(
+        &self,
+        group: u32,
+        index: u64,
+        location: Location,
+        error: &ReadError,
+    ) -> Result<Bytes, String> {
+        self.report(group, index, location);
+        let whole = self.fetch(group, index, location, None);
+        let fetched = self.inner.tokio.block_on(whole);
+        let fetched = fetched.map_err(|reason| format!("{error}; {reason}"))?;
+        Ok(fetched.data)
+    }
+
+    /// Tries each other replica in turn. If `whole` is the entry's term, its command is fetched
+    /// too.
+    async fn fetch(
+        &self,
+        group: u32,
+        index: u64,
+        location: Location,
+        whole: Option<u64>,
+    ) -> Result<Fetched, String> {
+        self.fetch_excluding(&BTreeSet::new(), group, index, location, whole)
+            .await
+    }
+
+    /// Like `fetch`, but skips the nodes in `refused`.
+    async fn fetch_excluding(
+        &self,
+        refused: &BTreeSet<u64>,
+        group: u32,
+        index: u64,
+        location: Location,
+        whole: Option<u64>,
+    ) -> Result<Fetched, String> {
+        let _permit = self.inner.fetch_permits.acquire().await;
+        let mut failures = Vec::new();
+        for (node, address) in self.others() {
+            if refused.contains(&node) {
+                failures.push(format!("node {node}: has other octets than the edge took"));
+                continue;
+            }
+            let asked = self.request_entry(node, &address, group, index, whole.is_some());
+            let answer = match tokio::time::timeout(FETCH_TIMEOUT, asked).await {
+                Err(_) => Err("no answer".to_owned()),
+                Ok(answer) => answer.and_then(|it| validate_response(group, it, location, whole)),
+            };
+            match answer {
+                Ok((context, data)) => {
+                    metrics::counter!("postroad_bodies_fetched_total").increment(1);
+                    return Ok(Fetched {
+                        node,
+                        context,
+                        data,
+                    });
+                }
+                Err(reason) => failures.push(format!("node {node}: {reason}")),
+            }
+        }
+        match failures.is_empty() {
+            true => Err("there is no other replica to fetch it from".to_owned()),
+            false => Err(format!(
+                "no other replica gives it ({})",
+                failures.join("; ")
+            )),
+        }
+    }
+
+    fn others(&self) -> Vec<(u64, String)> {
+        // Asked anew each time: nodes come and go.
+        let nodes = self.inner.handshake.addresses(&self.inner.config);
+        nodes
+            .into_iter()
+            .filter(|(node, _)| *node != self.inner.own.node)
+            .collect()
+    }
+
+    async fn request_entry(
+        &self,
+        node: u64,
+        address: &str,
+        group: u32,
+        index: u64,
+        whole: bool,
+    ) -> Result<v1::FetchEntryResponse, String> {
+        let own = &self.inner.own;
+        let request = v1::FetchEntryRequest {
+            cluster_id: own.cluster_id.clone(),
+            from_node: own.node,
+            to_node: node,
+            from_incarnation: own.incarnation.clone(),
+            group,
+            index,
+            whole,
+        };
+        let mut client = PeerClient::new(self.channel(node, address)?)
+            .max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
+        let answer = client.fetch_entry(request).await;
+        answer
+            .map(tonic::Response::into_inner)
+            .map_err(|status| status.message().to_owned())
+    }
+
+    /// Connects at the first request, and again by itself.
+    fn channel(&self, node: u64, address: &str) -> Result<Channel, String> {
+        let key = (node, address.to_owned());
+        let mut channels = self
+            .inner
+            .channels
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if let Some(channel) = channels.get(&key) {
+            return Ok(channel.clone());
+        }
+        let connector =
+            rpc::tls::Connector::to_node(self.inner.config.tls.clone(), &node.to_string());
+        let channel = rpc::tls::endpoint(address)?.connect_with_connector_lazy(connector);
+        channels.retain(|(other, _), _| *other != node);
+        channels.insert(key, channel.clone());
+        Ok(channel)
+    }
+
+    fn damaged(&self) -> MutexGuard<'_, BTreeMap<(u32, u64), Location>> {
+        self.inner
+            .damaged
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the response's context and data if they match the entry at `location`.
+fn validate_response(
+    group: u32,
+    answer: v1::FetchEntryResponse,
+    location: Location,
+    whole: Option<u64>,
+) -> Result<(Bytes, Bytes), String> {
+    if !answer.found {
+        return Err("does not have it".to_owned());
+    }
+    if digest(&answer.context, &answer.data) != answer.digest {
+        return Err("its answer is damaged".to_owned());
+    }
+    let same_data = answer.data.len() == location.data_len as usize;
+    let same_whole = whole.is_none_or(|term| {
+        answer.term == term && answer.context.len() == location.context_len as usize
+    });
+    if !(same_data && same_whole) {
+        return Err("its entry is another one".to_owned());
+    }
+    let edge = edge_digest(group, &answer.context);
+    if edge.is_some_and(|edge| !edge.matches(&answer.data)) {
+        return Err("its body is not the one that the edge took".to_owned());
+    }
+    Ok((answer.context, answer.data))
+}
+
+/// Computes the digest included in a fetch response.
+pub fn digest(context: &[u8], data: &[u8]) -> Bytes {
+    let mut digester = Digester::default();
+    digester.update(context);
+    digester.update(data);
+    Bytes::copy_from_slice(&digester.finish().0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(term: u64, context: &'static [u8], data: &'static [u8]) -> v1::FetchEntryResponse {
+        v1::FetchEntryResponse {
+            found: true,
+            term,
+            context: Bytes::from_static(context),
+            data: Bytes::from_static(data),
+            digest: digest(context, data),
+        }
+    }
+
+    #[test]
+    fn fetch_response_must_match_entry() {
+        let location = Location {
+            segment: 1,
+            offset: 0,
+            context_len: 3,
+            data_len: 4,
+        };
+        let body = answer(0, b"", b"body");
+        assert!(validate_response(1, body.clone(), location, None).is_ok());
+        assert!(
+            validate_response(1, body, location, Some(5)).is_err(),
+            "no command in it"
+        );
+        let entry = answer(5, b"cmd", b"body");
+        assert!(validate_response(1, entry.clone(), location, Some(5)).is_ok());
+        assert!(
+            validate_response(1, entry.clone(), location, Some(6)).is_err(),
+            "of another term"
+        );
+        assert!(validate_response(1, answer(5, b"cmd", b"longer"), location, None).is_err());
+        let flipped = v1::FetchEntryResponse {
+            data: Bytes::from_static(b"bodx"),
+            ..entry
+        };
+        assert!(
+            validate_response(1, flipped, location, None).is_err(),
+            "damaged on the way"
+        );
+        assert!(validate_response(1, v1::FetchEntryResponse::default(), location, None).is_err());
+    }
+}

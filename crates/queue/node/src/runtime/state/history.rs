@@ -1,0 +1,121 @@
+//! Collects the events of a batch of applied entries for the history.
+
+use std::ops::RangeInclusive;
+
+use crate::history_service::History;
+use events::{Detail, Event, Reason};
+use leader::ClockOffset;
+use queue::{Command, Effect, LogEntry, Timestamp};
+use replica::state::GroupState;
+
+/// Expected maximum time from generating a message ID to acceptance, barring a very slow upload.
+const ACCEPTED_WITHIN_MS: u64 = 60 * 60 * 1000;
+
+pub(super) struct EventBatch {
+    shard: u32,
+    leads: bool,
+    /// Whether the history is enabled. Read once, so that a batch is recorded completely or not at
+    /// all.
+    history_enabled: bool,
+    events: Vec<Event>,
+}
+
+impl EventBatch {
+    pub(super) fn new(history: &History, group: u32, leads: bool) -> Self {
+        Self {
+            shard: group - 1,
+            leads,
+            history_enabled: history.is_on(),
+            events: Vec::new(),
+        }
+    }
+
+    /// Applies an entry, and derives its events if the history or the suppression rule needs them.
+    pub(super) fn apply(
+        &mut self,
+        rows: &mut GroupState,
+        index: u64,
+        facts: &LogEntry,
+        offset: ClockOffset,
+    ) -> Vec<Effect> {
+        if self.history_enabled || (self.leads && has_unknown_recipient(&facts.command)) {
+            let first = self.events.len();
+            let effects =
+                queue::apply_with_events(rows, self.shard, index, facts, &mut self.events);
+            if offset.0 != 0 {
+                for event in &mut self.events[first..] {
+                    convert_to_wall_time(event, offset);
+                }
+            }
+            effects
+        } else {
+            queue::apply(rows, index, facts)
+        }
+    }
+
+    pub(super) fn finish(self, history: &History, applied: RangeInclusive<u64>) {
+        if self.leads {
+            history.forward_bounces(&self.events);
+        }
+        if self.history_enabled {
+            history.record(self.shard, applied, self.events);
+        } else {
+            history.omit(self.shard, *applied.end());
+        }
+    }
+}
+
+fn convert_to_wall_time(event: &mut Event, offset: ClockOffset) {
+    let wall = |ms| offset.to_wall(Timestamp(ms));
+    event.time_ms = wall(event.time_ms);
+    match &mut event.detail {
+        // The acceptance time comes from a delivery node and is already wall time.
+        Detail::Feedback(_) => return,
+        Detail::Attempt(attempt) => attempt.retry_ms = wall(attempt.retry_ms),
+        _ => {}
+    }
+    // The clock offset may have changed since acceptance. The message ID's timestamp is wall time.
+    let id_time_ms = event.message.timestamp_ms();
+    event.accepted_ms = wall(event.accepted_ms);
+    if event.accepted_ms.abs_diff(id_time_ms) > ACCEPTED_WITHIN_MS {
+        event.accepted_ms = id_time_ms.min(event.time_ms);
+    }
+}
+
+fn has_unknown_recipient(command: &Command) -> bool {
+    let Command::Settle(items) = command else {
+        return false;
+    };
+    let mut results = items.iter().flat_map(|item| &item.results);
+    results.any(|result| result.reason == Some(Reason::UnknownRecipient))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn events_are_dated_in_wall_time() {
+        const T: u64 = 1_760_000_000_000;
+        const GAP: u64 = 30 * 86_400_000;
+        // One message from before a gap that cluster time skipped, and one from after it.
+        for (id_time_ms, accepted_ms) in [(T, T), (T + GAP, T + GAP + 5)] {
+            let mut event = Event {
+                message: message::Ulid::from_parts(id_time_ms, 1),
+                time_ms: T + 100,
+                accepted_ms: T + 5,
+                detail: Detail::Attempt(events::Attempt {
+                    retry_ms: T + 900,
+                    ..Default::default()
+                }),
+                ..Event::default()
+            };
+            convert_to_wall_time(&mut event, ClockOffset(-(GAP as i64)));
+            assert_eq!(
+                (event.time_ms, event.accepted_ms),
+                (T + GAP + 100, accepted_ms)
+            );
+            assert!(matches!(event.detail, Detail::Attempt(it) if it.retry_ms == T + GAP + 900));
+        }
+    }
+}

@@ -1,0 +1,257 @@
+//! Extracts queued mail from a data directory that no longer opens. This is the last resort when no
+//! other replica exists. The directory is not modified: the metadata is copied before it is opened.
+//!
+//! The metadata lists the messages as of its last flush, and readable later log entries are applied
+//! on top. Without metadata only the log is used. The result may then include delivered messages,
+//! because their settle entries may be gone.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use message::Ulid;
+use queue::control::group_of;
+use queue::{Item, ItemId, Message, Recipient, Rows};
+use replica::state::{FLUSH_BYTES, GroupState, Store, StoreConfig};
+use replica::wire::log::{STATE_MACHINE_VERSION, decode};
+use wal::{EntryKind, RealDisk, SalvageScan};
+
+use crate::identity::{DirError, Lock};
+use crate::runtime::track_body_locations;
+
+/// Messages per table read.
+const PAGE: usize = 256;
+
+/// A message that was in the queue.
+#[derive(Debug)]
+pub struct SalvagedMessage {
+    /// The message ID.
+    pub id: Ulid,
+    /// The message envelope.
+    pub message: Arc<Message>,
+    /// The remaining queue items and their recipients.
+    pub items: Vec<(ItemId, Arc<Item>, Vec<Arc<Recipient>>)>,
+    /// The message content, or a description of the part that is unreadable.
+    pub body: Result<Bytes, String>,
+}
+
+/// An error that prevents salvage from starting or continuing.
+#[derive(Debug, thiserror::Error)]
+pub enum SalvageError {
+    /// The directory is in use, or cannot be locked.
+    #[error(transparent)]
+    Dir(#[from] DirError),
+    /// A file cannot be read or written.
+    #[error("{}: {source}", path.display())]
+    Io {
+        /// The file's path.
+        path: PathBuf,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
+    /// An empty store cannot be created in the working directory.
+    #[error(transparent)]
+    Store(#[from] replica::state::StoreError),
+}
+
+/// Calls `on_message` for each message recoverable from the directory `data`. Returns descriptions
+/// of anything unreadable other than bodies. \n`work` is an empty directory for metadata copies,
+/// which the caller removes.
+///
+/// # Errors
+/// [`SalvageError`], including any error from `on_message`.
+pub fn salvage(
+    data: &Path,
+    work: &Path,
+    mut on_message: impl FnMut(SalvagedMessage) -> Result<(), SalvageError>,
+) -> Result<Vec<String>, SalvageError> {
+    let _lock = Lock::acquire_read_only(data)?;
+    let log = data.join("log");
+    let survey = SalvageScan::scan(&RealDisk, &log).map_err(io_at(&log))?;
+    let mut problems = survey.gaps.clone();
+    let store = metadata(data, work, &mut problems)?;
+    let mut groups: BTreeSet<u32> = store.groups();
+    groups.extend(survey.groups.keys());
+    // Skip leftovers of replicas that were removed from this node.
+    let here = store.replicas()?;
+    groups.retain(|replica| {
+        group_of(*replica) != queue::control::CONTROL_GROUP && here.get(replica) != Some(&None)
+    });
+    for replica in groups {
+        let group = group_of(replica);
+        let mut rows = store.group(replica)?;
+        replay(&store, &mut rows, &survey, &mut problems)?;
+        messages(&mut rows, &survey, &mut on_message)?;
+        if let Some(error) = rows.error() {
+            problems.push(format!("group {group}: {error}; messages may be missing"));
+        }
+    }
+    Ok(problems)
+}
+
+/// Opens a copy of the metadata, or an empty store if it is unusable.
+fn metadata(data: &Path, work: &Path, problems: &mut Vec<String>) -> Result<Store, SalvageError> {
+    let (from, copy) = (data.join("meta"), work.join("copy"));
+    fs::create_dir_all(&copy).map_err(io_at(&copy))?;
+    let copied = copy_all(&from, &copy.join("meta"));
+    // Use a separate thread because fjall may panic on corrupt files.
+    let open = || Store::open(&copy, StoreConfig::default()).map_err(|error| error.to_string());
+    let opened = copied.map_err(|error| error.to_string()).and_then(|()| {
+        let opened = std::thread::scope(|scope| scope.spawn(open).join());
+        opened.unwrap_or_else(|_| Err("reading them ended in a panic, see above".into()))
+    });
+    match opened {
+        Ok(store) => Ok(store),
+        Err(why) => {
+            problems.push(format!(
+                "the metadata cannot be used ({why}): what follows comes from the log alone, and may have been delivered \
+                 already"
+            ));
+            Ok(Store::open(&work.join("empty"), StoreConfig::default())?)
+        }
+    }
+}
+
+fn copy_all(from: &Path, to: &Path) -> Result<(), SalvageError> {
+    fs::create_dir_all(to).map_err(io_at(to))?;
+    for entry in fs::read_dir(from).map_err(io_at(from))? {
+        let entry = entry.map_err(io_at(from))?;
+        let (path, target) = (entry.path(), to.join(entry.file_name()));
+        match entry.file_type().map_err(io_at(&path))?.is_dir() {
+            true => copy_all(&path, &target)?,
+            // Journals are preallocated and nearly empty, so each copy may take about 64 MiB.
+            false => drop(fs::copy(&path, &target).map_err(io_at(&path))?),
+        }
+    }
+    Ok(())
+}
+
+/// Applies log entries that are newer than the metadata.
+fn replay(
+    store: &Store,
+    rows: &mut GroupState,
+    survey: &SalvageScan,
+    problems: &mut Vec<String>,
+) -> Result<(), SalvageError> {
+    let (replica, group) = (rows.group(), group_of(rows.group()));
+    let Some(entries) = survey.groups.get(&replica) else {
+        return Ok(());
+    };
+    let applied = rows.applied().0;
+    let mut expected = applied + 1;
+    for (&index, entry) in entries.range(applied + 1..) {
+        if index > expected {
+            problems.push(format!(
+                "entries {expected} to {} of group {group} are missing: what they did is not known",
+                index - 1
+            ));
+        }
+        expected = index + 1;
+        let command = match survey.read(entry.location, replica, index) {
+            Ok((context, _)) if entry.kind == EntryKind::Normal && !context.is_empty() => {
+                decode(&context, STATE_MACHINE_VERSION).map_err(|error| error.to_string())
+            }
+            Ok(_) => continue,
+            Err(error) => Err(error),
+        };
+        match command {
+            Ok(facts) => {
+                let effects = queue::apply(rows, index, &facts);
+                track_body_locations(rows, index, Some(entry.location), &effects);
+            }
+            Err(why) => problems.push(format!(
+                "entry {index} of group {group}: {why}; what it did is not known"
+            )),
+        }
+        rows.set_applied(index, entry.term);
+        if rows.overlay_bytes() > FLUSH_BYTES
+            && let Some(flush) = store.freeze([&mut *rows])
+        {
+            store.finish_flush(flush.run()?, [&mut *rows]);
+        }
+    }
+    Ok(())
+}
+
+fn messages(
+    rows: &mut GroupState,
+    survey: &SalvageScan,
+    on_message: &mut impl FnMut(SalvagedMessage) -> Result<(), SalvageError>,
+) -> Result<(), SalvageError> {
+    let mut from: Option<Ulid> = None;
+    loop {
+        let page = rows.messages().range(from.as_ref(), PAGE);
+        let Some(last) = page.last().map(|(id, _)| *id) else {
+            return Ok(());
+        };
+        let whole = page.len() < PAGE;
+        for (id, message) in page {
+            if from == Some(id) {
+                continue;
+            }
+            let body = body(rows, survey, &message);
+            let items = items(rows, id, &message);
+            on_message(SalvagedMessage {
+                id,
+                message,
+                items,
+                body,
+            })?;
+        }
+        if whole || from == Some(last) {
+            return Ok(());
+        }
+        from = Some(last);
+    }
+}
+
+fn items(
+    rows: &mut GroupState,
+    message: Ulid,
+    row: &Message,
+) -> Vec<(ItemId, Arc<Item>, Vec<Arc<Recipient>>)> {
+    let first = ItemId { message, number: 0 };
+    let items = rows.items().range(Some(&first), row.items_left as usize);
+    let own = items.into_iter().filter(|(id, _)| id.message == message);
+    own.collect::<Vec<_>>()
+        .into_iter()
+        .map(|(item, row)| {
+            let first = queue::RecipientId { item, number: 0 };
+            let count = row.recipients as usize;
+            let recipients = rows.recipients().range(Some(&first), count).into_iter();
+            let recipients = recipients.filter(|(id, _)| id.item == item);
+            (item, row, recipients.map(|(_, row)| row).collect())
+        })
+        .collect()
+}
+
+fn body(rows: &GroupState, survey: &SalvageScan, message: &Message) -> Result<Bytes, String> {
+    let (replica, group) = (rows.group(), group_of(rows.group()));
+    let mut whole = BytesMut::new();
+    for extent in &message.body {
+        let Some(location) = rows.locate(extent.index) else {
+            return Err(format!(
+                "entry {} of group {group}: nothing says where it lies",
+                extent.index
+            ));
+        };
+        let (_, data) = survey.read(location, replica, extent.index)?;
+        let from = extent.offset as usize;
+        let piece = data
+            .get(from..)
+            .and_then(|d| d.get(..extent.length as usize));
+        whole.extend_from_slice(piece.ok_or("the reference reaches beyond the entry's data")?);
+    }
+    match message.body_digest().matches(&whole) {
+        true => Ok(whole.freeze()),
+        false => Err("the body does not have the digest that it was accepted with".to_owned()),
+    }
+}
+
+fn io_at(path: &Path) -> impl FnOnce(io::Error) -> SalvageError {
+    let path = path.to_owned();
+    move |source| SalvageError::Io { path, source }
+}

@@ -1,0 +1,201 @@
+//! Verifies a staged snapshot's bodies against the digests computed by edge nodes, before
+//! installation. No other check catches data that was corrupted before the record checksums were
+//! computed.
+//!
+//! Memory use stays small: only one body offset per mebibyte is indexed, and messages, sorted by
+//! ID, refer to bodies in roughly file order.
+
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
+use std::path::Path;
+
+use bytes::Bytes;
+
+use super::Record;
+use super::record::{HEADER, parse};
+use crate::state::{ExpectedDigest, MESSAGES};
+
+/// Bytes of bodies between indexed offsets.
+const STRIDE: u64 = 1 << 20;
+
+/// Sparse offset index of an incoming snapshot file.
+#[derive(Debug, Default)]
+pub struct SnapshotIndex {
+    /// Byte range of the message rows.
+    messages: Option<(u64, u64)>,
+    /// (entry index, offset) of sampled bodies, in ascending order.
+    bodies: Vec<(u64, u64)>,
+    last: Option<u64>,
+    end: u64,
+    out_of_order: bool,
+}
+
+/// Error from verifying a snapshot's bodies.
+#[derive(Debug, thiserror::Error)]
+pub enum VerifyError {
+    /// The staged file cannot be read.
+    #[error("the staged snapshot cannot be read: {0}")]
+    Staged(#[from] io::Error),
+    /// A row is invalid or the bodies are out of order.
+    #[error("{0}")]
+    Malformed(&'static str),
+    /// A body does not match its digest.
+    #[error(
+        "the body of message {message}, from entry {index} on, is not the one that its edge took: it is damaged where this snapshot was made"
+    )]
+    Body {
+        /// Message ID.
+        message: message::Ulid,
+        /// Its first entry.
+        index: u64,
+    },
+    /// Verification was cancelled because the node is shutting down.
+    #[error("this node ends")]
+    Ends,
+    /// A body that a message refers to did not come.
+    #[error("the snapshot has no body for entry {index} of message {message}")]
+    Missing {
+        /// Message ID.
+        message: message::Ulid,
+        /// Raft index of the missing entry.
+        index: u64,
+    },
+}
+
+impl SnapshotIndex {
+    /// Indexes the next record, which ends at offset `end`.
+    pub fn add(&mut self, record: &Record, end: u64) {
+        let begin = std::mem::replace(&mut self.end, end);
+        match record {
+            Record::Row {
+                table: MESSAGES, ..
+            } => {
+                let first = self.messages.map_or(begin, |(first, _)| first);
+                self.messages = Some((first, end));
+            }
+            Record::Body { index, .. } => {
+                self.out_of_order |= self.last.is_some_and(|last| *index <= last);
+                self.last = Some(*index);
+                let due = |(_, at): &(u64, u64)| begin - at >= STRIDE;
+                if self.bodies.last().is_none_or(due) {
+                    self.bodies.push((*index, begin));
+                }
+            }
+            Record::Row { .. } | Record::End => {}
+        }
+    }
+
+    /// Verifies the digest of every message in the staged file at `path`, whose record checksums
+    /// were already checked.
+    ///
+    /// # Errors
+    /// Returns [`VerifyError`] if the snapshot is unusable or `is_cancelled` cancels the check.
+    pub fn verify(&self, path: &Path, is_cancelled: impl Fn() -> bool) -> Result<(), VerifyError> {
+        if self.out_of_order {
+            return Err(VerifyError::Malformed("its bodies are not in order"));
+        }
+        let Some((from, to)) = self.messages else {
+            return Ok(());
+        };
+        let mut rows = Reader::open(path, from)?;
+        let mut bodies = Bodies {
+            places: self,
+            file: Reader::open(path, from)?,
+            stretch: usize::MAX,
+            held: Vec::new(),
+        };
+        while rows.at < to {
+            if is_cancelled() {
+                return Err(VerifyError::Ends);
+            }
+            let Record::Row { table, key, value } = rows.next()? else {
+                continue;
+            };
+            if table != MESSAGES {
+                continue;
+            }
+            let expected_digests = ExpectedDigest::from_row(&key, &value);
+            let expected_digests =
+                expected_digests.ok_or(VerifyError::Malformed("a message's row cannot be read"))?;
+            let message = expected_digests.message;
+            let holds = expected_digests.verify(|index| {
+                let body = bodies.get(index)?;
+                body.ok_or(VerifyError::Missing { message, index })
+            })?;
+            if !holds {
+                let index = expected_digests
+                    .extents
+                    .first()
+                    .map_or(0, |extent| extent.index);
+                return Err(VerifyError::Body { message, index });
+            }
+        }
+        Ok(())
+    }
+}
+
+struct Reader {
+    file: BufReader<File>,
+    at: u64,
+}
+
+impl Reader {
+    fn open(path: &Path, at: u64) -> io::Result<Reader> {
+        let mut file = BufReader::with_capacity(256 << 10, File::open(path)?);
+        file.seek(SeekFrom::Start(at))?;
+        Ok(Reader { file, at })
+    }
+
+    fn seek(&mut self, at: u64) -> io::Result<()> {
+        let by = at.wrapping_sub(self.at) as i64;
+        self.file.seek_relative(by)?;
+        self.at = at;
+        Ok(())
+    }
+
+    fn next(&mut self) -> Result<Record, VerifyError> {
+        let mut header = [0; HEADER];
+        self.file.read_exact(&mut header)?;
+        let length = u32::from_le_bytes([header[1], header[2], header[3], header[4]]) as usize;
+        let mut payload = vec![0; length];
+        self.file.read_exact(&mut payload)?;
+        self.at += (HEADER + length) as u64;
+        parse(header[0], Bytes::from(payload))
+            .ok_or(VerifyError::Malformed("a record does not have this format"))
+    }
+}
+
+/// Looks up bodies by entry index, caching one indexed range at a time.
+struct Bodies<'a> {
+    places: &'a SnapshotIndex,
+    file: Reader,
+    stretch: usize,
+    held: Vec<(u64, Bytes)>,
+}
+
+impl Bodies<'_> {
+    fn get(&mut self, index: u64) -> Result<Option<Bytes>, VerifyError> {
+        let places = &self.places.bodies;
+        let Some(stretch) = places
+            .partition_point(|(first, _)| *first <= index)
+            .checked_sub(1)
+        else {
+            return Ok(None);
+        };
+        if stretch != self.stretch {
+            self.held.clear();
+            self.stretch = stretch;
+            self.file.seek(places[stretch].1)?;
+            let end = places.get(stretch + 1).map_or(u64::MAX, |next| next.1);
+            while self.file.at < end {
+                match self.file.next()? {
+                    Record::Body { index, data, .. } => self.held.push((index, data)),
+                    Record::Row { .. } => {}
+                    Record::End => break,
+                }
+            }
+        }
+        let at = self.held.binary_search_by_key(&index, |(index, _)| *index);
+        Ok(at.ok().map(|at| self.held[at].1.clone()))
+    }
+}

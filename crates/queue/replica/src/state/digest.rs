@@ -1,0 +1,194 @@
+//! Row digests for comparing replicas at a log index.
+//!
+//! Replicas that applied the same entries have the same rows. Local tables (`loc`, `seg`) are
+//! excluded. Each digest covers a bounded number of rows, continuing where the previous one ended.
+//! It is computed between two entries so that every replica sees the same rows, and a few hundred
+//! rows delay apply by only a few milliseconds. A full pass takes many entries.
+
+use message::Digest;
+use message::Digester;
+use queue::{Rows, Table};
+
+use super::codec::{self, Reader, Row};
+use super::key::Key;
+
+/// Maximum rows per digest, regardless of what the entry requests: about 5 ms of apply time.
+pub const DIGEST_ROWS_MAX: u32 = 2_000;
+
+/// The digest of a range of rows.
+#[derive(Debug, PartialEq, Eq)]
+pub struct RangeDigest {
+    /// Digest of the keys and rows in their on-disk encoding.
+    pub digest: Digest,
+    /// Cursor for the next digest. Empty at the end of a pass.
+    pub next: Vec<u8>,
+    /// How many rows it covers.
+    pub rows: u32,
+}
+
+/// Computes the digest of the shard row and up to `limit` rows after the cursor `from`. An empty or
+/// invalid cursor starts at the first row.
+pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> RangeDigest {
+    let mut walk = RowHasher {
+        digester: Digester::default(),
+        from,
+        table: 0,
+        left: limit.clamp(1, DIGEST_ROWS_MAX),
+        last: None,
+        buffer: Vec::new(),
+    };
+    let limit = walk.left;
+    walk.add(&codec::encode(&rows.shard()));
+    // The order is part of the format: it may only be added to, with a version of the state
+    // machine.
+    let over = walk.hash_table(rows.messages())
+        && walk.hash_table(rows.items())
+        && walk.hash_table(rows.recipients())
+        && walk.hash_table(rows.due())
+        && walk.hash_table(rows.inflight())
+        && walk.hash_table(rows.held())
+        && walk.hash_table(rows.destinations())
+        && walk.hash_table(rows.finished())
+        && walk.hash_table(rows.forgets())
+        && walk.hash_table(rows.uploads())
+        && walk.hash_table(rows.sessions())
+        && walk.hash_table(rows.timers())
+        && walk.hash_table(rows.records())
+        && walk.hash_table(rows.record_expiries());
+    RangeDigest {
+        digest: walk.digester.finish(),
+        next: if over {
+            Vec::new()
+        } else {
+            walk.last.unwrap_or_default()
+        },
+        rows: limit - walk.left,
+    }
+}
+
+struct RowHasher<'a> {
+    digester: Digester,
+    /// Cursor: the table number and the key of the previous digest's last row.
+    from: &'a [u8],
+    table: u8,
+    left: u32,
+    last: Option<Vec<u8>>,
+    buffer: Vec<u8>,
+}
+
+impl RowHasher<'_> {
+    fn add(&mut self, encoded: &[u8]) {
+        self.digester.update(&(encoded.len() as u64).to_be_bytes());
+        self.digester.update(encoded);
+    }
+
+    /// Hashes a table's rows up to the remaining limit. Returns `true` if the table is finished.
+    fn hash_table<K: Key, V: Row>(&mut self, table: &mut dyn Table<K, V>) -> bool {
+        let number = self.table;
+        self.table += 1;
+        let start = self.from.first().copied().unwrap_or_default();
+        if number < start {
+            return true;
+        }
+        let after: Option<K> = (number == start)
+            .then(|| {
+                let mut key = Reader(self.from.get(1..)?);
+                K::read(&mut key).filter(|_| key.0.is_empty())
+            })
+            .flatten();
+        // One more than wanted: the row at `after` may still be there, or the page shows that there
+        // are others.
+        let page = table.range(after.as_ref(), self.left as usize + 2);
+        for (key, row) in page {
+            if Some(&key) == after.as_ref() {
+                continue;
+            }
+            if self.left == 0 {
+                return false;
+            }
+            self.left -= 1;
+            let mut encoded = std::mem::take(&mut self.buffer);
+            encoded.clear();
+            encoded.push(number);
+            key.write(&mut encoded);
+            self.add(&encoded);
+            self.add(&codec::encode(&*row));
+            self.last = Some(encoded.clone());
+            self.buffer = encoded;
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use message::Ulid;
+    use queue::{ItemId, LeaseSession, LeaseSessionId, MemoryRows, Timestamp};
+
+    use super::*;
+
+    fn rows(count: u64) -> MemoryRows {
+        let mut rows = MemoryRows::default();
+        for n in 0..count {
+            let message = Ulid::from_parts(1, n.into());
+            rows.held().put(ItemId { message, number: 0 }, ());
+            let session = LeaseSession {
+                node: "d".into(),
+                incarnation: [0; 16],
+                sequence: n,
+                boot_id: "b".into(),
+                opened: Timestamp(1),
+            };
+            rows.sessions().put(LeaseSessionId(n), session);
+        }
+        rows
+    }
+
+    /// The digests of a whole pass.
+    fn pass(rows: &mut MemoryRows, limit: u32) -> (Vec<Digest>, u32) {
+        let (mut digests, mut count, mut from) = (Vec::new(), 0, Vec::new());
+        loop {
+            let found = digest(rows, &from, limit);
+            digests.push(found.digest);
+            count += found.rows;
+            from = found.next;
+            if from.is_empty() {
+                return (digests, count);
+            }
+            assert!(digests.len() < 1_000, "the pass has no end");
+        }
+    }
+
+    #[test]
+    fn a_pass_covers_every_row_once_whatever_its_steps() {
+        for limit in [1, 2, 7, 39, 40, 41, 1000] {
+            assert_eq!(pass(&mut rows(20), limit).1, 40, "in steps of {limit}");
+        }
+        assert_eq!(pass(&mut rows(0), 7), pass(&mut rows(0), 100));
+    }
+
+    #[test]
+    fn changed_row_changes_exactly_one_digest() {
+        let whole = pass(&mut rows(20), 7).0;
+        for n in 0..20 {
+            let mut drifted = rows(20);
+            let at = LeaseSessionId(n);
+            let row = drifted.sessions().get(&at).expect("it is there");
+            let mut row = LeaseSession::clone(&row);
+            row.boot_id = Arc::from("c");
+            drifted.sessions().put(at, row);
+            let found = pass(&mut drifted, 7).0;
+            let differ = found.iter().zip(&whole).filter(|(a, b)| a != b).count();
+            assert_eq!(differ, 1, "row {n} is in one digest");
+        }
+    }
+
+    #[test]
+    fn invalid_cursor_is_tolerated() {
+        let mut rows = rows(3);
+        assert_eq!(digest(&mut rows, &[5, 1, 2], 9).rows, 6);
+        assert_eq!(digest(&mut rows, &[200], 9).rows, 0);
+    }
+}

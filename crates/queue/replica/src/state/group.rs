@@ -1,0 +1,360 @@
+//! One group's rows, as `apply` and the driver see them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use message::{Destination, Ulid};
+use queue::{
+    DestinationCounts, DueKey, Extent, Finished, ForgetKey, InFlight, Item, ItemId, LeaseSession,
+    LeaseSessionId, Message, Recipient, RecipientId, Record, RecordExpiry, Rows, ShardState, Table,
+    TimerKey, Upload,
+};
+use wal::Location;
+
+use super::StoreError;
+use super::bodies::{Bodies, SegmentLiveData};
+use super::config::{ConfigKey, Part};
+use super::flush::FrozenGroup;
+use super::keyspaces::Keyspaces;
+use super::shared::Shared;
+use super::table::{Kinship, OverlayTable};
+
+/// A group's singleton values, always held in memory.
+#[derive(Clone, Default, Debug)]
+pub(super) struct FixedValues {
+    pub(super) applied: (u64, u64),
+    pub(super) conf_state: Bytes,
+    pub(super) blob: Bytes,
+    /// Whether `blob` changed since the last freeze. It can be large, so it is written only then.
+    pub(super) blob_changed: bool,
+    pub(super) shard: ShardState,
+}
+
+/// The rows of one replica. Owned by the one thread that applies the group's entries; `Send`, not
+/// `Sync`.
+pub struct GroupState {
+    group: u32,
+    /// Key prefix of the group's rows: the group number, until a snapshot replaces them.
+    slot: u32,
+    shared: Arc<Shared>,
+    fixed: FixedValues,
+    /// Whether `fixed` changed since the last freeze.
+    changed: bool,
+    /// A flush of this group is under way.
+    flushing: bool,
+    messages: OverlayTable<Ulid, Message>,
+    items: OverlayTable<ItemId, Item>,
+    recipients: OverlayTable<RecipientId, Recipient>,
+    due: OverlayTable<DueKey, ()>,
+    inflight: OverlayTable<(LeaseSessionId, ItemId), InFlight>,
+    held: OverlayTable<ItemId, ()>,
+    destinations: OverlayTable<Destination, DestinationCounts>,
+    finished: OverlayTable<Ulid, Finished>,
+    forgets: OverlayTable<ForgetKey, ()>,
+    uploads: OverlayTable<Ulid, Upload>,
+    sessions: OverlayTable<LeaseSessionId, LeaseSession>,
+    timers: OverlayTable<TimerKey, ()>,
+    pub(super) records: OverlayTable<Bytes, Record>,
+    record_expiries: OverlayTable<(RecordExpiry, Bytes), ()>,
+    /// Used only by the control group.
+    pub(super) config: OverlayTable<ConfigKey, Part>,
+    bodies: Bodies,
+}
+
+impl GroupState {
+    pub(super) fn new(
+        (group, slot): (u32, u32),
+        keyspaces: &Keyspaces,
+        fixed: FixedValues,
+        segments: BTreeMap<u64, SegmentLiveData>,
+    ) -> GroupState {
+        let shared = Arc::new(Shared::default());
+        /// Creates one table. This is a macro because each table has different types.
+        macro_rules! table {
+            ($keyspace:ident, $kinship:ident) => {
+                OverlayTable::new(
+                    slot,
+                    keyspaces.$keyspace.clone(),
+                    Kinship::$kinship,
+                    fixed.applied.0,
+                    shared.clone(),
+                )
+            };
+        }
+        GroupState {
+            messages: table!(messages, Message),
+            items: table!(items, OwnedByMessage),
+            recipients: table!(recipients, OwnedByMessage),
+            due: table!(due, OwnedByMessage),
+            inflight: table!(inflight, OwnedByMessage),
+            held: table!(held, OwnedByMessage),
+            destinations: table!(destinations, None),
+            finished: table!(finished, None),
+            forgets: table!(forgets, None),
+            uploads: table!(uploads, None),
+            sessions: table!(sessions, None),
+            timers: table!(timers, OwnedByMessage),
+            records: table!(records, None),
+            record_expiries: table!(record_expiries, None),
+            config: table!(config, None),
+            bodies: Bodies::new(table!(kept, Indexed), segments),
+            group,
+            slot,
+            shared,
+            fixed,
+            changed: false,
+            flushing: false,
+        }
+    }
+
+    /// Returns the group number: 0 is the control group, and shard s is s + 1.
+    pub fn group(&self) -> u32 {
+        self.group
+    }
+
+    /// Index and term of the last entry that these rows contain.
+    pub fn applied(&self) -> (u64, u64) {
+        self.fixed.applied
+    }
+
+    /// Records the last applied entry. Call this after every entry, including empty ones, and
+    /// before the next [`super::Store::freeze`].
+    pub fn set_applied(&mut self, index: u64, term: u64) {
+        debug_assert!(
+            index >= self.fixed.applied.0,
+            "entries are applied in order"
+        );
+        self.fixed.applied = (index, term);
+        self.changed = true;
+    }
+
+    /// Returns the Raft `ConfState` as encoded by the driver, or empty if none is set.
+    pub fn conf_state(&self) -> Bytes {
+        self.fixed.conf_state.clone()
+    }
+
+    /// Sets the encoded `ConfState`. Call [`GroupState::set_applied`] for the entry that changed it
+    /// before the next freeze.
+    pub fn set_conf_state(&mut self, conf_state: Bytes) {
+        self.fixed.conf_state = conf_state;
+        self.changed = true;
+    }
+
+    /// Returns the control group's encoded state, or empty if none is set.
+    pub fn blob(&self) -> Bytes {
+        self.fixed.blob.clone()
+    }
+
+    /// Sets the control group's encoded state. Every flush after a change rewrites it in full, so
+    /// keep it to a few hundred KiB.
+    pub fn set_blob(&mut self, blob: Bytes) {
+        self.fixed.blob = blob;
+        self.fixed.blob_changed = true;
+        self.changed = true;
+    }
+
+    /// Returns the location of the entry at `index`, if any of its data is live.
+    pub fn locate(&self, index: u64) -> Option<Location> {
+        self.bodies.kept.get(&index).map(|kept| kept.location)
+    }
+
+    /// Handles `Effect::BodyKept` for the entry at `extent.index`, which is stored at `location`.
+    pub fn body_kept(&mut self, extent: Extent, location: Location) {
+        self.bodies.keep(extent, location);
+    }
+
+    /// Handles `Effect::BodyDropped`.
+    pub fn body_dropped(&mut self, extent: Extent) {
+        self.bodies.drop(extent);
+    }
+
+    /// Updates a body's location after a garbage collection copy. Returns `false` if the body was
+    /// dropped or moved meanwhile, making the copy garbage.
+    pub fn relocate(&mut self, index: u64, from: Location, to: Location) -> bool {
+        self.changed = true;
+        self.bodies.relocate(index, from, to)
+    }
+
+    /// Returns up to `limit` entries with live bodies, starting at `index`, for garbage collection.
+    pub fn live_bodies_from(&self, index: u64, limit: usize) -> Vec<(u64, Location)> {
+        let rows = self.bodies.kept.range(Some(&index), limit);
+        rows.into_iter()
+            .map(|(index, kept)| (index, kept.location))
+            .collect()
+    }
+
+    /// Returns this group's live data per segment as of the last applied entry. For the durable
+    /// values, see [`super::Store::segments_live`].
+    pub fn segments(&self) -> &BTreeMap<u64, SegmentLiveData> {
+        &self.bodies.segments
+    }
+
+    /// Returns the first read error. Later reads are unreliable, so the caller must stop the
+    /// replica node without responding to any request. Flushes skip the group.
+    pub fn error(&self) -> Option<StoreError> {
+        self.shared.error()
+    }
+
+    /// Estimate of the overlay's memory, bytes (compare the sum over the groups with
+    /// [`super::FLUSH_BYTES`]).
+    pub fn overlay_bytes(&self) -> usize {
+        self.messages.bytes()
+            + self.items.bytes()
+            + self.recipients.bytes()
+            + self.due.bytes()
+            + self.inflight.bytes()
+            + self.held.bytes()
+            + self.destinations.bytes()
+            + self.finished.bytes()
+            + self.forgets.bytes()
+            + self.uploads.bytes()
+            + self.sessions.bytes()
+            + self.timers.bytes()
+            + self.records.bytes()
+            + self.record_expiries.bytes()
+            + self.config.bytes()
+            + self.bodies.kept.bytes()
+    }
+
+    /// Whether a flush of this group is under way.
+    pub(super) fn is_flushing(&self) -> bool {
+        self.flushing
+    }
+
+    /// Freezes the overlay for a flush. Returns `None` if nothing changed or the group has a read
+    /// error.
+    pub(super) fn freeze(&mut self) -> Option<FrozenGroup> {
+        if self.shared.error().is_some() {
+            return None;
+        }
+        if !self.changed {
+            self.drop_read_cache();
+            return None;
+        }
+        let applied = self.fixed.applied.0;
+        let layers = [
+            self.messages.freeze(applied),
+            self.items.freeze(applied),
+            self.recipients.freeze(applied),
+            self.due.freeze(applied),
+            self.inflight.freeze(applied),
+            self.held.freeze(applied),
+            self.destinations.freeze(applied),
+            self.finished.freeze(applied),
+            self.forgets.freeze(applied),
+            self.uploads.freeze(applied),
+            self.sessions.freeze(applied),
+            self.timers.freeze(applied),
+            self.records.freeze(applied),
+            self.record_expiries.freeze(applied),
+            self.config.freeze(applied),
+            self.bodies.kept.freeze(applied),
+        ];
+        self.shared.clear_new_messages();
+        (self.changed, self.flushing) = (false, true);
+        let fixed = self.fixed.clone();
+        self.fixed.blob_changed = false;
+        Some(FrozenGroup {
+            group: self.group,
+            slot: self.slot,
+            fixed,
+            layers: layers.into_iter().flatten().collect(),
+            changed_segments: self.bodies.take_changed(),
+            segments: self.bodies.segments.clone(),
+        })
+    }
+
+    fn drop_read_cache(&mut self) {
+        self.shared.clear_new_messages();
+        self.messages.drop_read_cache();
+        self.items.drop_read_cache();
+        self.recipients.drop_read_cache();
+        self.due.drop_read_cache();
+        self.inflight.drop_read_cache();
+        self.held.drop_read_cache();
+        self.destinations.drop_read_cache();
+        self.finished.drop_read_cache();
+        self.forgets.drop_read_cache();
+        self.uploads.drop_read_cache();
+        self.sessions.drop_read_cache();
+        self.timers.drop_read_cache();
+        self.records.drop_read_cache();
+        self.record_expiries.drop_read_cache();
+        self.config.drop_read_cache();
+        self.bodies.kept.drop_read_cache();
+    }
+
+    /// Drops the frozen overlays once they are durable.
+    pub(super) fn thaw(&mut self) {
+        self.flushing = false;
+        self.messages.thaw();
+        self.items.thaw();
+        self.recipients.thaw();
+        self.due.thaw();
+        self.inflight.thaw();
+        self.held.thaw();
+        self.destinations.thaw();
+        self.finished.thaw();
+        self.forgets.thaw();
+        self.uploads.thaw();
+        self.sessions.thaw();
+        self.timers.thaw();
+        self.records.thaw();
+        self.record_expiries.thaw();
+        self.config.thaw();
+        self.bodies.kept.thaw();
+    }
+}
+
+impl Rows for GroupState {
+    fn shard(&self) -> ShardState {
+        self.fixed.shard
+    }
+    fn set_shard(&mut self, state: ShardState) {
+        self.fixed.shard = state;
+        self.changed = true;
+    }
+    fn messages(&mut self) -> &mut dyn Table<Ulid, Message> {
+        &mut self.messages
+    }
+    fn items(&mut self) -> &mut dyn Table<ItemId, Item> {
+        &mut self.items
+    }
+    fn recipients(&mut self) -> &mut dyn Table<RecipientId, Recipient> {
+        &mut self.recipients
+    }
+    fn due(&mut self) -> &mut dyn Table<DueKey, ()> {
+        &mut self.due
+    }
+    fn inflight(&mut self) -> &mut dyn Table<(LeaseSessionId, ItemId), InFlight> {
+        &mut self.inflight
+    }
+    fn held(&mut self) -> &mut dyn Table<ItemId, ()> {
+        &mut self.held
+    }
+    fn destinations(&mut self) -> &mut dyn Table<Destination, DestinationCounts> {
+        &mut self.destinations
+    }
+    fn finished(&mut self) -> &mut dyn Table<Ulid, Finished> {
+        &mut self.finished
+    }
+    fn forgets(&mut self) -> &mut dyn Table<ForgetKey, ()> {
+        &mut self.forgets
+    }
+    fn uploads(&mut self) -> &mut dyn Table<Ulid, Upload> {
+        &mut self.uploads
+    }
+    fn sessions(&mut self) -> &mut dyn Table<LeaseSessionId, LeaseSession> {
+        &mut self.sessions
+    }
+    fn timers(&mut self) -> &mut dyn Table<TimerKey, ()> {
+        &mut self.timers
+    }
+    fn records(&mut self) -> &mut dyn Table<Bytes, Record> {
+        &mut self.records
+    }
+    fn record_expiries(&mut self) -> &mut dyn Table<(RecordExpiry, Bytes), ()> {
+        &mut self.record_expiries
+    }
+}

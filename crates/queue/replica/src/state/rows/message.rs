@@ -1,0 +1,151 @@
+//! The row of a message.
+
+use std::sync::Arc;
+
+use ::message::{Digest, HeadDigest, MessageDsn, ReturnContent};
+use queue::{Message, Origin, PendingDsn};
+
+use super::*;
+
+fn message_dsn(from: &mut Reader<'_>) -> Option<MessageDsn> {
+    let returned = match from.byte()? {
+        0 => None,
+        1 => Some(ReturnContent::Whole),
+        2 => Some(ReturnContent::Header),
+        _ => return None,
+    };
+    let envid = from.str()?.to_owned();
+    Some(MessageDsn { returned, envid })
+}
+
+impl Row for Message {
+    fn write(&self, out: &mut Vec<u8>) {
+        put_text(out, &self.tenant);
+        put_text(out, &self.class);
+        out.push(self.priority as u8);
+        put_text(out, &self.return_path);
+        put_time(out, self.arrived);
+        put_time(out, self.appended);
+        put_time(out, self.expires);
+        out.push(u8::from(self.notice.is_some()));
+        put_time(out, self.notice.unwrap_or_default());
+        put_number(out, self.size);
+        out.extend_from_slice(&self.digest.0);
+        put_number(out, u64::from(self.header_size));
+        out.extend([self.eight_bit, self.smtputf8, self.is_report].map(u8::from));
+        put_extents(out, &self.body);
+        put_number(out, u64::from(self.items_left));
+        put_ending(out, self.ending);
+        put_origin(out, &self.origin);
+        put_text(out, &self.trace_context);
+        if self.head.is_none() && self.dsn.is_none() && self.pending_dsn.is_none() {
+            return;
+        }
+        put_option(out, self.head.as_ref(), |out, head| {
+            put_number(out, u64::from(head.size));
+            out.extend_from_slice(&head.digest.0);
+        });
+        put_option(out, self.dsn.as_deref(), |out, dsn| {
+            out.push(match dsn.returned {
+                None => 0,
+                Some(ReturnContent::Whole) => 1,
+                Some(ReturnContent::Header) => 2,
+            });
+            put_text(out, &dsn.envid);
+        });
+        put_option(out, self.pending_dsn.as_ref(), |out, untold| {
+            put_number(out, u64::from(untold.recipients));
+            put_number(out, u64::from(untold.items));
+            put_time(out, untold.due);
+        });
+    }
+
+    fn read(from: &mut Reader<'_>) -> Option<Message> {
+        let (tenant, class) = (intern::text(from.str()?), intern::text(from.str()?));
+        let (priority, return_path) = (from.byte()? as i8, from.text()?);
+        let (arrived, appended, expires) = (time(from)?, time(from)?, time(from)?);
+        let (noticed, notice) = (from.flag()?, time(from)?);
+        let (size, digest, header_size) =
+            (from.number()?, Digest(from.fixed()?), from.number_u32()?);
+        let (eight_bit, smtputf8, is_report) = (from.flag()?, from.flag()?, from.flag()?);
+        let mut message = Message {
+            tenant,
+            class,
+            priority,
+            return_path,
+            arrived,
+            appended,
+            expires,
+            notice: noticed.then_some(notice),
+            size,
+            digest,
+            header_size,
+            eight_bit,
+            smtputf8,
+            is_report,
+            body: extents(from)?,
+            items_left: from.number_u32()?,
+            ending: ending(from)?,
+            origin: Arc::new(origin(from)?),
+            trace_context: from.text()?,
+            head: None,
+            dsn: None,
+            pending_dsn: None,
+        };
+        if !from.is_at_end() {
+            message.head = option(from, |from| {
+                let (size, digest) = (from.number_u32()?, Digest(from.fixed()?));
+                Some(HeadDigest { size, digest })
+            })?;
+            message.dsn = option(from, message_dsn)?.map(Arc::new);
+            message.pending_dsn = option(from, |from| {
+                Some(PendingDsn {
+                    recipients: from.number_u32()?,
+                    items: from.number_u32()?,
+                    due: time(from)?,
+                })
+            })?;
+        }
+        Some(message)
+    }
+
+    fn weight(&self) -> usize {
+        // The origin's ten strings cost their headers at least.
+        400 + self.return_path.len()
+            + self.origin.meta.len()
+            + self.origin.message_id.len()
+            + self.body.len() * 24
+    }
+}
+
+fn put_origin(out: &mut Vec<u8>, it: &Origin) {
+    let texts = [
+        &it.message_id,
+        &it.tag,
+        &it.meta,
+        &it.client_address,
+        &it.helo,
+        &it.principal,
+        &it.listener,
+        &it.tls_version,
+        &it.tls_cipher,
+        &it.edge,
+    ];
+    texts.iter().for_each(|text| put_text(out, text));
+}
+
+fn origin(from: &mut Reader<'_>) -> Option<Origin> {
+    let mut next = || from.str().map(str::to_owned);
+    Some(Origin {
+        message_id: next()?,
+        tag: next()?,
+        meta: next()?,
+        client_address: next()?,
+        helo: next()?,
+        principal: next()?,
+        listener: next()?,
+        tls_version: next()?,
+        tls_cipher: next()?,
+        edge: next()?,
+    })
+}

@@ -1,0 +1,263 @@
+//! Validates append requests from edge nodes once, before they are proposed. `apply` and the row
+//! encoding rely on this.
+//!
+//! Together, the string limits keep a message's row below `state::ROW_MAX`.
+
+use bytes::Bytes;
+use message::notify::{ENVID_BYTES_MAX, ORCPT_BYTES_MAX};
+use message::{MessageDsn, RecipientDsn};
+use prost::Message as _;
+use proto::v1;
+use queue::{MessageFacts, RECIPIENTS_PER_ITEM_MAX};
+
+use super::{CONTEXT_MAX, WireError, from_wire};
+
+/// Context bytes reserved for the leader's additions (times, lease grants, framing).
+const CONTEXT_RESERVE: usize = 16 * 1024;
+
+/// Maximum bytes in a tenant or class. Both are Kubernetes names (RFC 1123 labels).
+pub const LABEL_MAX: usize = 63;
+
+/// Maximum bytes in a destination. RFC 5321 4.5.3.1.2 limits a domain to 255.
+pub const DESTINATION_MAX: usize = 255;
+
+/// Maximum bytes in an address. RFC 5321 4.5.3.1 limits the local part to 64 and the domain to 255.
+pub const ADDRESS_MAX: usize = 64 + 1 + 255;
+
+/// Maximum bytes in the recorded Message-ID.
+pub const MESSAGE_ID_MAX: usize = 250;
+
+/// Maximum bytes in the sender-supplied tag.
+pub const TAG_MAX: usize = 128;
+
+/// Maximum bytes of sender-supplied metadata.
+pub const META_MAX: usize = 512;
+
+/// Maximum bytes in a host, node or principal name.
+pub const NAME_MAX: usize = 255;
+
+/// Maximum bytes in the other origin fields (address, listener, TLS version and cipher) and in a
+/// traceparent (which has 55).
+pub const WORD_MAX: usize = 64;
+
+/// Maximum bytes in the hold reason of a queue item that starts out held.
+pub const HOLD_MAX: usize = 200;
+
+/// Maximum size in bytes of an inline body, and of each chunk of a larger one. A Raft message holds
+/// a few of these; larger parts would delay small mail.
+pub const BODY_PART_MAX: u64 = 1024 * 1024;
+
+/// Maximum chunks per body. The message's row lists each one.
+pub const CHUNKS_MAX: u32 = 256;
+
+/// Maximum absolute value of a priority (RFC 6710).
+pub const PRIORITY_MAX: i32 = 9;
+
+fn field_error(field: &'static str, problem: impl Into<String>) -> WireError {
+    WireError::Field {
+        field,
+        problem: problem.into(),
+    }
+}
+
+/// Checks a string's length and rejects NUL, CR and LF. Metadata store keys use NUL as a
+/// terminator.
+fn check_text(field: &'static str, value: &str, max: usize) -> Result<(), WireError> {
+    if value.len() > max {
+        return Err(field_error(
+            field,
+            format!("has {} octets, at most {max} are allowed", value.len()),
+        ));
+    }
+    if value.bytes().any(|b| matches!(b, 0 | b'\r' | b'\n')) {
+        return Err(field_error(field, "holds NUL or a line end"));
+    }
+    Ok(())
+}
+
+fn check_required_text(field: &'static str, value: &str, max: usize) -> Result<(), WireError> {
+    if value.is_empty() {
+        return Err(field_error(field, "is empty"));
+    }
+    check_text(field, value, max)
+}
+
+/// Validates an append request and splits it into metadata and body. The body is verified against
+/// its digest, so corruption in transit is caught before the message is acknowledged.
+///
+/// # Errors
+/// [`WireError::Field`] names the field and the limit. Respond with `APPEND_OUTCOME_INVALID` and
+/// its text.
+pub fn facts_from_append(append: v1::AppendMessage) -> Result<(MessageFacts, Bytes), WireError> {
+    let facts = append
+        .facts
+        .ok_or_else(|| field_error("facts", "are missing"))?;
+    check_message(&facts)?;
+    let origin = facts
+        .origin
+        .as_ref()
+        .ok_or_else(|| field_error("origin", "is missing"))?;
+    check_origin(origin)?;
+    let length = facts.encoded_len();
+    if length > CONTEXT_MAX - CONTEXT_RESERVE {
+        let max = CONTEXT_MAX - CONTEXT_RESERVE;
+        return Err(field_error(
+            "facts",
+            format!("have {length} octets, at most {max} are allowed: too many recipients"),
+        ));
+    }
+    let facts = from_wire::message(facts)?;
+    check_body(&facts, &append.body)?;
+    Ok((facts, append.body))
+}
+
+/// Validates a body chunk and returns its message ID.
+///
+/// # Errors
+/// [`WireError::Field`], as in [`facts_from_append`].
+pub fn chunk_from_append(chunk: &v1::AppendChunk) -> Result<message::Ulid, WireError> {
+    if chunk.data.is_empty() || chunk.data.len() as u64 > BODY_PART_MAX {
+        return Err(field_error(
+            "data",
+            format!(
+                "has {} octets, 1 to {BODY_PART_MAX} are allowed",
+                chunk.data.len()
+            ),
+        ));
+    }
+    if chunk.seq >= CHUNKS_MAX {
+        return Err(field_error(
+            "seq",
+            format!(
+                "{} is too high, a body has at most {CHUNKS_MAX} chunks",
+                chunk.seq
+            ),
+        ));
+    }
+    from_wire::ulid(&chunk.message)
+}
+
+fn check_message(facts: &v1::MessageFacts) -> Result<(), WireError> {
+    check_required_text("tenant", &facts.tenant, LABEL_MAX)?;
+    check_required_text("class", &facts.class, LABEL_MAX)?;
+    check_text("return_path", &facts.return_path, ADDRESS_MAX)?;
+    check_text("trace_context", &facts.trace_context, WORD_MAX)?;
+    if facts.priority.abs() > PRIORITY_MAX {
+        return Err(field_error(
+            "priority",
+            format!(
+                "{} is not between -{PRIORITY_MAX} and {PRIORITY_MAX}",
+                facts.priority
+            ),
+        ));
+    }
+    if facts.items.is_empty() {
+        return Err(field_error("items", "are missing"));
+    }
+    if u64::from(facts.header_size) > facts.size {
+        return Err(field_error("header_size", "is more than the body's size"));
+    }
+    if let Some(head) = &facts.head
+        && head.size > facts.header_size
+    {
+        return Err(field_error("head.size", "is more than the header block's"));
+    }
+    if let Some(dsn) = &facts.dsn
+        && !(dsn.envid.is_empty() || MessageDsn::is_valid_envid(&dsn.envid))
+    {
+        let problem = format!("is no xtext of at most {ENVID_BYTES_MAX} octets");
+        return Err(field_error("dsn.envid", problem));
+    }
+    facts.items.iter().try_for_each(check_item)
+}
+
+fn check_item(item: &v1::ItemFacts) -> Result<(), WireError> {
+    check_required_text("destination", &item.destination, DESTINATION_MAX)?;
+    let count = item.recipients.len();
+    if count == 0 || count > RECIPIENTS_PER_ITEM_MAX {
+        let problem =
+            format!("are {count} in one item, 1 to {RECIPIENTS_PER_ITEM_MAX} are allowed");
+        return Err(field_error("recipients", problem));
+    }
+    if let Some(owner) = &item.owner {
+        check_required_text("owner.tenant", &owner.tenant, LABEL_MAX)?;
+        check_required_text("owner.class", &owner.class, LABEL_MAX)?;
+        check_text("owner.principal", &owner.principal, NAME_MAX)?;
+    }
+    check_text("hold", &item.hold, HOLD_MAX)?;
+    item.recipients.iter().try_for_each(check_recipient)
+}
+
+fn check_recipient(to: &v1::RecipientFacts) -> Result<(), WireError> {
+    let original = to.dsn.as_ref().map_or("", |dsn| &dsn.original);
+    if !original.is_empty() && !RecipientDsn::is_valid_orcpt(original) {
+        let problem = format!("is no type and address of at most {ORCPT_BYTES_MAX} octets");
+        return Err(field_error("dsn.original", problem));
+    }
+    check_required_text("address", &to.address, ADDRESS_MAX)
+}
+
+fn check_origin(origin: &v1::Origin) -> Result<(), WireError> {
+    check_text("message_id", &origin.message_id, MESSAGE_ID_MAX)?;
+    check_text("tag", &origin.tag, TAG_MAX)?;
+    check_text("meta", &origin.meta, META_MAX)?;
+    check_text("client_address", &origin.client_address, WORD_MAX)?;
+    check_text("helo", &origin.helo, NAME_MAX)?;
+    check_text("principal", &origin.principal, NAME_MAX)?;
+    check_text("listener", &origin.listener, WORD_MAX)?;
+    check_text("tls_version", &origin.tls_version, WORD_MAX)?;
+    check_text("tls_cipher", &origin.tls_cipher, WORD_MAX)?;
+    check_text("edge", &origin.edge, NAME_MAX)
+}
+
+fn check_body(facts: &MessageFacts, body: &[u8]) -> Result<(), WireError> {
+    let length = body.len() as u64;
+    if facts.chunks > 0 {
+        if facts.head.is_none() {
+            return match length {
+                0 => check_chunks(facts),
+                _ => Err(field_error(
+                    "body",
+                    "is present though the body came in chunks",
+                )),
+            };
+        }
+        if !facts.matches_data(body) {
+            return Err(field_error("body", "is not the head that it should be"));
+        }
+        return check_chunks(facts);
+    }
+    if length != facts.size {
+        return Err(field_error(
+            "size",
+            format!("says {} octets, the body has {length}", facts.size),
+        ));
+    }
+    if length > BODY_PART_MAX {
+        return Err(field_error(
+            "body",
+            format!("has {length} octets; above {BODY_PART_MAX} it comes in chunks"),
+        ));
+    }
+    if !facts.matches_data(body) {
+        return Err(field_error(
+            "digest",
+            "is not the body's: it was damaged on the way",
+        ));
+    }
+    Ok(())
+}
+
+fn check_chunks(facts: &MessageFacts) -> Result<(), WireError> {
+    // The size includes the head, which is stored in the entry and not in a chunk.
+    let head = facts.head.map_or(0, |head| u64::from(head.size));
+    let content = facts.size.saturating_sub(head);
+    if facts.chunks > CHUNKS_MAX || content > u64::from(facts.chunks) * BODY_PART_MAX {
+        let problem = format!(
+            "{} for {content} octets: at most {CHUNKS_MAX}, of 1 MiB each",
+            facts.chunks
+        );
+        return Err(field_error("chunks", problem));
+    }
+    Ok(())
+}

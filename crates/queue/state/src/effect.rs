@@ -1,0 +1,220 @@
+//! The effects of an applied entry. The driver uses them to answer waiting requests, update the
+//! leader's scheduler and account for log segments. Effects are the same on every replica, but most
+//! are acted on only by the leader.
+
+use std::sync::Arc;
+
+use message::{Destination, Ulid};
+
+use crate::{
+    Extent, ItemId, LaneKey, LeaseSessionId, LeaseToken, RecordChanges, RecordsOutcome, Timestamp,
+};
+
+/// One effect of an applied entry.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Effect {
+    /// A message was created.
+    Created {
+        /// The message ID.
+        message: Ulid,
+    },
+    /// An Append named a message that is already queued or recently finished.
+    AlreadyQueued {
+        /// The message ID.
+        message: Ulid,
+    },
+    /// An Append reused an ID with a different digest. The first message is kept. Warrants an
+    /// alarm.
+    Conflict {
+        /// The message ID.
+        message: Ulid,
+    },
+    /// An Append referred to chunks that are missing.
+    UploadGone {
+        /// The message ID.
+        message: Ulid,
+    },
+    /// A chunk is stored. Also emitted for a duplicate chunk.
+    ChunkStored {
+        /// The message ID.
+        message: Ulid,
+        /// The chunk number.
+        seq: u32,
+    },
+    /// A body extent is now referenced.
+    BodyKept(Extent),
+    /// A body extent is no longer referenced.
+    BodyDropped(Extent),
+    /// An item became Waiting.
+    Waiting {
+        /// The queue item.
+        item: ItemId,
+        /// The item's destination, class and tenant.
+        lane: LaneKey,
+        /// Priority from -9 to 9.
+        priority: i8,
+        /// When the item may be leased.
+        due: Timestamp,
+    },
+    /// An item stopped waiting because it was held, dropped, expired, settled by a late success or
+    /// rescheduled. A lease grant emits only [`Effect::Granted`].
+    LeftWaiting {
+        /// The queue item.
+        item: ItemId,
+        /// The item's destination.
+        destination: Destination,
+    },
+    /// An item was leased. The driver sends it to the delivery node.
+    Granted {
+        /// The queue item.
+        item: ItemId,
+        /// The lease session that holds the item.
+        session: LeaseSessionId,
+        /// The fencing token, which is this entry's index.
+        token: LeaseToken,
+        /// When the leader checks whether the node is still working on the item.
+        deadline: Timestamp,
+        /// The item's destination, class and tenant.
+        lane: LaneKey,
+    },
+    /// A lease was settled, expired, superseded or dropped. The scheduler decrements its counts.
+    LeaseEnded {
+        /// The queue item.
+        item: ItemId,
+        /// The lease session that held the item.
+        session: LeaseSessionId,
+    },
+    /// Another node delivered the item. The lease holder must abort unless it has sent the final
+    /// dot.
+    Revoke {
+        /// The queue item.
+        item: ItemId,
+        /// The lease session that holds the item.
+        session: LeaseSessionId,
+    },
+    /// A lease session was opened.
+    SessionOpened {
+        /// The session ID, which is this entry's index.
+        session: LeaseSessionId,
+        /// The node's name.
+        node: Arc<str>,
+        /// Items past the final dot that carry over from the previous session, with new tokens.
+        kept: Vec<KeptItem>,
+    },
+    /// An OpenSession was ignored because a later one from the same node had already been applied.
+    OpenRefused {
+        /// The node's name.
+        node: Arc<str>,
+    },
+    /// The state machine behaves as this version from the next entry on.
+    VersionSet {
+        /// See [`crate::version::NEWEST`].
+        version: u32,
+    },
+    /// The driver must hash rows now, on every replica. Only the driver knows their encoding.
+    DigestRequested {
+        /// The start position.
+        from: Arc<[u8]>,
+        /// Maximum number of rows.
+        rows: u32,
+    },
+    /// A lease grant was skipped because the item is not waiting or not due, or the session is
+    /// gone. If the item is still waiting, [`Effect::Waiting`] follows.
+    GrantSkipped {
+        /// The queue item.
+        item: ItemId,
+        /// The intended lease session.
+        session: LeaseSessionId,
+    },
+    /// A lease session is gone.
+    SessionEnded {
+        /// The lease session.
+        session: LeaseSessionId,
+        /// The reason, for logging.
+        reason: &'static str,
+    },
+    /// A keepalive was applied.
+    KeptAlive {
+        /// The lease session.
+        session: LeaseSessionId,
+    },
+    /// The outcome for one settled item. Emitted in the order of the command's items.
+    Settled {
+        /// The queue item.
+        item: ItemId,
+        /// The lease token given in the settle.
+        token: LeaseToken,
+        /// The outcome.
+        outcome: SettleOutcome,
+    },
+    /// All items of a message are terminal.
+    Finished {
+        /// The message ID.
+        message: Ulid,
+    },
+    /// The due time of a message's pending DSN changed.
+    ReportDue {
+        /// The message ID.
+        message: Ulid,
+        /// The new due time.
+        due: Timestamp,
+    },
+    /// What an Admin command did to one item; in the order of the command's items.
+    Administered {
+        /// The queue item.
+        item: ItemId,
+        /// The outcome.
+        done: AdminOutcome,
+    },
+    /// What a Records command did.
+    Records {
+        /// The outcome of the writes.
+        outcome: RecordsOutcome,
+        /// Includes expired records, whatever the outcome.
+        changes: RecordChanges,
+    },
+    /// An item may be delivered twice, for example after a success under a stale lease or an
+    /// ambiguous result. Counted and reported.
+    PossibleDuplicate {
+        /// The queue item.
+        item: ItemId,
+        /// `stale success`, `ambiguous`, `lost attempt`.
+        why: &'static str,
+    },
+}
+
+/// A leased item that a delivery node keeps across its restart.
+#[derive(Clone, PartialEq, Debug)]
+pub struct KeptItem {
+    /// The queue item.
+    pub item: ItemId,
+    /// The new fencing token.
+    pub token: LeaseToken,
+    /// When the leader checks whether the node is still working on the item.
+    pub deadline: Timestamp,
+    /// The item's destination, class and tenant.
+    pub lane: LaneKey,
+}
+
+/// The answer to a settle.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum SettleOutcome {
+    /// The results were applied, in full or in part.
+    Applied,
+    /// The item or these recipients were already finished.
+    AlreadyTerminal,
+    /// The token is stale and none of the results is a success.
+    Fenced,
+}
+
+/// The outcome of an admin action on one item.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AdminOutcome {
+    /// The action took effect immediately.
+    Done,
+    /// The item is leased, so the action takes effect when the lease ends. A retry records nothing,
+    /// since an attempt is in progress.
+    Marked,
+    /// There is no such item, or nothing to change.
+    Missing,
+}

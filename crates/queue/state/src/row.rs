@@ -1,0 +1,408 @@
+//! The rows stored for a queued message. Each row stays below 1 KiB, because the metadata store's
+//! journal recovers whole batches of small values after a power cut. See `queue_node::state`.
+
+use std::sync::Arc;
+
+use message::{BodyDigest, Destination, Digest, HeadDigest, MessageDsn, RecipientDsn, Ulid};
+
+use crate::{
+    ItemId, LeaseSessionId, LeaseToken, Origin, Owner, RecipientResult, Timestamp, Verdict,
+};
+
+/// The location of part of a body, within the data of this group's log entry at `index`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Extent {
+    /// Raft index.
+    pub index: u64,
+    /// Byte offset into the entry's data.
+    pub offset: u64,
+    /// Length in bytes.
+    pub length: u64,
+}
+
+/// The stored row of a queued message.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Message {
+    /// See [`crate::MessageFacts`].
+    pub tenant: Arc<str>,
+    /// See [`crate::MessageFacts`].
+    pub class: Arc<str>,
+    /// See [`crate::MessageFacts`].
+    pub priority: i8,
+    /// The envelope sender. Empty for the null path.
+    pub return_path: Arc<str>,
+    /// Arrival time by the edge's wall clock.
+    pub arrived: Timestamp,
+    /// Cluster time of the Append, from which the message's age is measured.
+    pub appended: Timestamp,
+    /// When any undelivered recipients fail.
+    pub expires: Timestamp,
+    /// When the delay notification is due.
+    pub notice: Option<Timestamp>,
+    /// Body size in bytes.
+    pub size: u64,
+    /// Digest of the body, excluding the `head` if there is one.
+    pub digest: Digest,
+    /// See [`crate::MessageFacts`].
+    pub head: Option<HeadDigest>,
+    /// Size of the header block in bytes.
+    pub header_size: u32,
+    /// BODY=8BITMIME was declared.
+    pub eight_bit: bool,
+    /// SMTPUTF8 was declared.
+    pub smtputf8: bool,
+    /// The body, in order.
+    pub body: Vec<Extent>,
+    /// Number of items still in the queue.
+    pub items_left: u32,
+    /// Whether this message is a DSN. A DSN never triggers another.
+    pub is_report: bool,
+    /// The worst outcome among the message's items so far.
+    pub ending: MessageOutcome,
+    /// Where the message came from.
+    pub origin: Arc<Origin>,
+    /// W3C traceparent.
+    pub trace_context: Arc<str>,
+    /// See [`crate::MessageFacts`].
+    pub dsn: Option<Arc<MessageDsn>>,
+    /// The pending DSN for recipients that have ended but are not yet reported.
+    pub pending_dsn: Option<PendingDsn>,
+}
+
+impl Message {
+    /// Returns the expected digest of the body.
+    pub fn body_digest(&self) -> BodyDigest {
+        BodyDigest {
+            head: self.head,
+            content: self.digest,
+        }
+    }
+}
+
+/// The scope and due time of a message's pending DSN. Its row in `timers` uses [`ItemId::REPORT`]
+/// as the item number.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct PendingDsn {
+    /// Number of unreported recipients.
+    pub recipients: u32,
+    /// Items that are [`ItemState::Settled`].
+    pub items: u32,
+    /// When the DSN is due.
+    pub due: Timestamp,
+}
+
+/// The stored row of a queue item: one message to one destination.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Item {
+    /// The item's destination.
+    pub destination: Destination,
+    /// The item's lifecycle state.
+    pub state: ItemState,
+    /// Attempts that reached a host.
+    pub attempts: u32,
+    /// Consecutive attempts that reached no host. These use a separate retry schedule.
+    pub unreached: u32,
+    /// Leases that ended without a result. See `LOST_ATTEMPTS_MAX`.
+    pub lost_attempts: u32,
+    /// An admin action to apply when the current lease ends.
+    pub pending_action: Option<PendingAction>,
+    /// Number of recipients.
+    pub recipients: u32,
+    /// Number of recipients without a final outcome.
+    pub recipients_left: u32,
+    /// Whether the delay notification was sent.
+    pub notice_sent: bool,
+    /// The time of the next delay notification or expiry. Keys the item's row in `timers` while it
+    /// is waiting.
+    pub timer: Timestamp,
+    /// Text of the last deferral, at most [`crate::RESULT_TEXT_MAX`] bytes.
+    pub reason: Arc<str>,
+    /// See [`crate::ItemFacts`].
+    pub owner: Option<Arc<Owner>>,
+    /// Number of ended recipients not yet reported to the sender.
+    pub unreported: u32,
+}
+
+impl Item {
+    /// Returns the tenant that owns the item.
+    pub fn tenant<'a>(&'a self, message: &'a Message) -> &'a Arc<str> {
+        self.owner
+            .as_ref()
+            .map_or(&message.tenant, |owner| &owner.tenant)
+    }
+
+    /// Returns the mail class, which delivery pools select on.
+    pub fn class<'a>(&'a self, message: &'a Message) -> &'a Arc<str> {
+        self.owner
+            .as_ref()
+            .map_or(&message.class, |owner| &owner.class)
+    }
+
+    /// Returns the item's scheduler lane: its destination, class and tenant.
+    pub fn lane(&self, message: &Message) -> LaneKey {
+        LaneKey {
+            destination: self.destination.clone(),
+            class: self.class(message).clone(),
+            tenant: self.tenant(message).clone(),
+        }
+    }
+
+    /// Returns the principal that was allowed to relay the item. Empty if anyone may send to its
+    /// recipients.
+    pub fn principal<'a>(&'a self, message: &'a Message) -> &'a str {
+        match &self.owner {
+            Some(owner) => &owner.principal,
+            None => &message.origin.principal,
+        }
+    }
+}
+
+/// Identifies a scheduler lane: one tenant's mail of one class for one destination. Derived from
+/// rows and never stored.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct LaneKey {
+    /// The destination.
+    pub destination: Destination,
+    /// The mail class, which delivery pools select on.
+    pub class: Arc<str>,
+    /// The owning tenant.
+    pub tenant: Arc<str>,
+}
+
+impl ItemId {
+    /// Reserved item number that marks a message's DSN timer in `timers`.
+    pub const REPORT: u32 = u32::MAX;
+}
+
+/// The states of an item.
+#[derive(Clone, PartialEq, Debug)]
+pub enum ItemState {
+    /// Waiting for its due time or for a delivery node with capacity. Indexed in `due`.
+    Waiting {
+        /// When the item may be leased.
+        due: Timestamp,
+    },
+    /// Leased to a delivery node. Indexed in `inflight`.
+    Leased {
+        /// The lease session that holds the item.
+        session: LeaseSessionId,
+        /// The fencing token.
+        token: LeaseToken,
+        /// When the leader checks whether the node is still working on the item.
+        deadline: Timestamp,
+    },
+    /// Held until an administrator releases it, and never expires. Indexed in `held`.
+    Held {
+        /// Why or by whom the item was held, or `lost attempts`.
+        reason: Arc<str>,
+    },
+    /// All recipients have ended, but some still need a DSN.
+    Settled,
+}
+
+/// An admin action deferred until the item's lease ends.
+#[derive(Clone, PartialEq, Debug)]
+pub enum PendingAction {
+    /// Hold the item.
+    Hold {
+        /// The reason for the hold.
+        reason: Arc<str>,
+    },
+    /// Delete the item.
+    Drop,
+}
+
+/// The stored row of a recipient. One row per recipient keeps rows small.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Recipient {
+    /// The address as sent in RCPT.
+    pub address: Arc<str>,
+    /// The last result; terminal when Delivered or Failed.
+    pub result: Option<RecipientResult>,
+    /// See [`crate::ItemFacts`].
+    pub dsn: Option<Arc<RecipientDsn>>,
+    /// When the recipient ended, if that has not yet been reported to the sender.
+    pub unreported_since: Option<Timestamp>,
+}
+
+impl Recipient {
+    /// Whether the recipient has a final outcome.
+    pub fn is_ended(&self) -> bool {
+        let verdict = self.result.as_ref().map(|result| result.verdict);
+        self.unreported_since.is_some()
+            || matches!(verdict, Some(Verdict::Delivered | Verdict::Failed))
+    }
+}
+
+/// Key of a recipient's row.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
+pub struct RecipientId {
+    /// The queue item.
+    pub item: ItemId,
+    /// Index of the recipient in the item.
+    pub number: u32,
+}
+
+/// Index key of a waiting item, including items due immediately. Ordered so that one destination's
+/// mail within a minute is contiguous and can be skipped with one seek.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct DueKey {
+    /// `due` in whole minutes.
+    pub minute: u64,
+    /// The mail class, which delivery pools select on.
+    pub class: Arc<str>,
+    /// The item's destination.
+    pub destination: Destination,
+    /// Negated priority: the most urgent first.
+    pub rank: i8,
+    /// When the item may be leased.
+    pub due: Timestamp,
+    /// The queue item.
+    pub item: ItemId,
+}
+
+impl DueKey {
+    /// The key of an item of a message with this class and priority.
+    pub fn new(
+        item: ItemId,
+        class: &Arc<str>,
+        destination: &Destination,
+        priority: i8,
+        due: Timestamp,
+    ) -> DueKey {
+        let (minute, rank) = (due.0 / 60_000, priority.saturating_neg());
+        DueKey {
+            minute,
+            class: class.clone(),
+            destination: destination.clone(),
+            rank,
+            due,
+            item,
+        }
+    }
+}
+
+/// A delivery node's lease session on this shard.
+#[derive(Clone, PartialEq, Debug)]
+pub struct LeaseSession {
+    /// The node's name.
+    pub node: Arc<str>,
+    /// Identifies the node's process.
+    pub incarnation: [u8; 16],
+    /// Sequence number of the opening request within the process. 0 before version 2.
+    pub sequence: u64,
+    /// Boot ID of the node's kernel.
+    pub boot_id: Arc<str>,
+    /// Cluster time of the entry that opened it.
+    pub opened: Timestamp,
+}
+
+/// The index row of an item leased to a session.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct InFlight {
+    /// The fencing token.
+    pub token: LeaseToken,
+    /// When the leader checks whether the node is still working on the item.
+    pub deadline: Timestamp,
+}
+
+/// Item counts for one destination. The row is deleted when all are 0.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DestinationCounts {
+    /// Items Waiting.
+    pub waiting: u64,
+    /// Items Leased.
+    pub leased: u64,
+    /// Items Held.
+    pub held: u64,
+}
+
+/// The dedupe record of a finished message, kept for [`crate::DEDUPE_MS`] after its Append.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Finished {
+    /// Body digest, which distinguishes a retry from a different body with the same ID.
+    pub digest: Digest,
+    /// Cluster time at which this record expires.
+    pub expires_at: Timestamp,
+    /// The message's outcome, for display.
+    pub ending: MessageOutcome,
+}
+
+/// A message's outcome: the worst outcome among its recipients.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum MessageOutcome {
+    /// Every recipient was delivered.
+    #[default]
+    Delivered,
+    /// A recipient failed. A bounce was queued if the sender can receive one.
+    Failed,
+    /// An administrator deleted the message.
+    Dropped,
+}
+
+/// Key of `forgets`, the expiry index for the few `finished` rows that the ULID-ordered sweep would
+/// not find in time. These messages were appended long after their ULID time, such as slow large
+/// uploads.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct ForgetKey {
+    /// Expiry, in cluster time.
+    pub at: Timestamp,
+    /// The message ID.
+    pub message: Ulid,
+}
+
+/// A large message that is still being uploaded in chunks.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Upload {
+    /// Its chunks so far, in order.
+    pub chunks: Vec<Extent>,
+    /// Bytes received so far.
+    pub bytes: u64,
+    /// Cluster time of the last chunk.
+    pub last: Timestamp,
+}
+
+/// Key of `timers`: an item's next delay notification or expiry. Only waiting items have a row,
+/// which keeps the leader's scan short. A leased item expires at its next settle and a held one
+/// never does.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct TimerKey {
+    /// When the timer fires, in cluster time.
+    pub at: Timestamp,
+    /// The queue item.
+    pub item: ItemId,
+}
+
+/// A shard's counters and cursors, stored as a single row.
+#[derive(Clone, Copy, PartialEq, Debug, Default)]
+pub struct ShardState {
+    /// The highest cluster time applied.
+    pub time: Timestamp,
+    /// Live messages.
+    pub messages: u64,
+    /// Total body size of live messages, in bytes.
+    pub bytes: u64,
+    /// Total size of incomplete uploads, in bytes.
+    pub upload_bytes: u64,
+    /// Items Waiting.
+    pub waiting: u64,
+    /// Items Leased.
+    pub leased: u64,
+    /// Items Held.
+    pub held: u64,
+    /// Cursor of the `finished` sweep. Rows below this ULID are not visited.
+    pub sweep_from: Ulid,
+    /// Cluster time before which the sweep of `finished` finds nothing.
+    pub sweep_at: Timestamp,
+    /// Cursor of the `forgets` sweep.
+    pub forget_from: Timestamp,
+    /// The version set by [`crate::Command::SetVersion`]. 0 means version 1.
+    pub version: u32,
+    /// Rows in `records`.
+    pub records: u64,
+    /// No row of `record_expiries` lies before this position; `None`: there are none.
+    pub next_record_expiry: Option<crate::RecordExpiry>,
+}
+
+/// Key of a message's rows, named for symmetry with the other tables.
+pub type MessageId = Ulid;

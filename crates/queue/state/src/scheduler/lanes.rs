@@ -1,0 +1,354 @@
+//! All lanes of a shard, and their shared memory budget.
+//!
+//! The scan stalls when one tenant's lanes fill memory. A separate *reserve*, with a small share
+//! per tenant, keeps other tenants' mail flowing.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use message::Destination;
+
+use super::Limits;
+use super::lane::{Head, Lane, LaneId, first_lane_key};
+use super::span::{LaneGroup, Position, Span};
+use super::tenants::Tenants;
+use crate::{ItemId, LaneKey, Timestamp};
+
+/// The reserve is an eighth of the shard's cache limit, so a dozen tenants can fill their shares.
+const RESERVE_DIVISOR: usize = 8;
+
+/// One tenant's share of the reserve is a hundredth of the shard's cache limit, the size of a full
+/// lane.
+const TENANT_RESERVE_DIVISOR: usize = 100;
+
+/// The sweep fills a lane to a tenth of its cache limit. That lasts until the next pass, but keeps
+/// one blocked lane from using its tenant's whole reserve share.
+const SWEEP_LANE_DIVISOR: usize = 10;
+
+/// The result of inserting a row.
+pub(super) enum Inserted {
+    /// The lane just became ready.
+    Ready(LaneId),
+    /// The row is cached, or its lane will read it later.
+    Kept,
+    /// Memory is full and no lane tracks the row.
+    NoRoom,
+}
+
+/// A cached item and its location.
+#[derive(Debug)]
+struct CachedHead {
+    head: Head,
+    lane: LaneId,
+    in_reserve: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Lanes {
+    pub(super) limits: Limits,
+    slots: Vec<Option<Lane>>,
+    free: Vec<LaneId>,
+    by_key: BTreeMap<LaneKey, LaneId>,
+    tenants: Tenants,
+    heads: BTreeMap<ItemId, CachedHead>,
+    /// How many lanes of a destination have something ready.
+    ready: BTreeMap<Destination, u32>,
+    /// The due time of each lane's earliest future item.
+    wakes: BTreeSet<(Timestamp, LaneId)>,
+    /// The start of each lane's on-disk span.
+    pub(super) disk_spans: BTreeSet<(LaneGroup, Position, LaneId)>,
+    /// Lanes that have room and rows on disk.
+    pub(super) refill_queue: BTreeSet<LaneId>,
+    /// Round-robin cursor: the next lane to refill is this one or a later one.
+    pub(super) next_refill: LaneId,
+    /// When to recheck lanes whose rows on disk are not due yet.
+    pub(super) rechecks: BTreeSet<(Timestamp, LaneId)>,
+    pub(super) now: Timestamp,
+}
+
+impl Lanes {
+    pub(super) fn heads(&self) -> usize {
+        self.heads.len()
+    }
+
+    pub(super) fn holds(&self, item: &ItemId) -> bool {
+        self.heads.contains_key(item)
+    }
+
+    pub(super) fn get(&self, id: LaneId) -> Option<&Lane> {
+        self.slots.get(id as usize)?.as_ref()
+    }
+
+    pub(super) fn get_mut(&mut self, id: LaneId) -> Option<&mut Lane> {
+        self.slots.get_mut(id as usize)?.as_mut()
+    }
+
+    pub(super) fn find(&self, key: &LaneKey) -> Option<(LaneId, &Lane)> {
+        let id = *self.by_key.get(key)?;
+        Some((id, self.get(id)?))
+    }
+
+    pub(super) fn of_destination(
+        &self,
+        destination: &Destination,
+    ) -> impl Iterator<Item = (LaneId, &Lane)> {
+        let from = self.by_key.range(first_lane_key(destination)..);
+        from.take_while(move |(key, _)| key.destination == *destination)
+            .filter_map(|(_, id)| Some((*id, self.get(*id)?)))
+    }
+
+    pub(super) fn ready(&self) -> impl Iterator<Item = (LaneId, &Lane)> {
+        let lanes = (0u32..)
+            .zip(&self.slots)
+            .filter_map(|(id, lane)| Some((id, lane.as_ref()?)));
+        lanes.filter(|(_, lane)| lane.is_ready())
+    }
+
+    pub(super) fn has_ready(&self, destination: &Destination) -> bool {
+        self.ready.contains_key(destination)
+    }
+
+    pub(super) fn is_ready(&self, id: LaneId) -> bool {
+        self.get(id).is_some_and(Lane::is_ready)
+    }
+
+    /// Whether the lane has no ready items and no known rows on disk.
+    pub(super) fn is_idle(&self, key: &LaneKey) -> bool {
+        self.find(key)
+            .is_none_or(|(_, lane)| !lane.is_ready() && lane.disk_span.is_none())
+    }
+
+    pub(super) fn next_due(&self) -> Option<Timestamp> {
+        let first = [self.wakes.first(), self.rechecks.first()];
+        first.into_iter().flatten().map(|(due, _)| *due).min()
+    }
+
+    /// Returns the number of cached items outside the reserve.
+    fn used(&self) -> usize {
+        self.heads.len() - self.tenants.reserved()
+    }
+
+    /// Returns the current cap on cached items per lane. It shrinks as memory fills, so a few long
+    /// lanes cannot crowd out the others.
+    pub(super) fn cap(&self) -> usize {
+        let Limits {
+            per_lane,
+            per_shard,
+        } = self.limits;
+        let cap = match self.used() {
+            n if n < per_shard / 2 => per_lane,
+            n if n < per_shard / 10 * 9 => per_lane / 10,
+            _ => per_lane / 100,
+        };
+        cap.max(2)
+    }
+
+    pub(super) fn is_full(&self, id: LaneId) -> bool {
+        self.get(id).is_some_and(|lane| lane.len() >= self.cap())
+    }
+
+    /// Returns the cache limit for an item with this due time. Read-ahead gets at most half of
+    /// memory, so it never displaces due items.
+    fn limit(&self, due: Timestamp) -> usize {
+        let max = self.limits.per_shard;
+        if due > self.now { max / 2 } else { max }
+    }
+
+    /// Whether memory has no room for an item with this due time.
+    pub(super) fn no_room(&self, due: Timestamp) -> bool {
+        self.used() >= self.limit(due)
+    }
+
+    /// Like `no_room`, for an item that needs a new lane. Lanes count too, since one may have all
+    /// its rows on disk.
+    pub(super) fn no_room_for_lane(&self, due: Timestamp) -> bool {
+        self.used().max(self.by_key.len()) >= self.limit(due)
+    }
+
+    /// Whether the scan may resume. The threshold is well below half, so that not every pick
+    /// triggers a read.
+    pub(super) fn has_room_again(&self) -> bool {
+        self.used().max(self.by_key.len()) < self.limits.per_shard / 8 * 3
+    }
+
+    /// Inserts a row from below the scan cursor.
+    pub(super) fn insert(&mut self, key: &LaneKey, head: Head) -> Inserted {
+        if self.holds(&head.item) {
+            return Inserted::Kept;
+        }
+        let id = match self.find(key) {
+            Some((id, _)) => id,
+            None if self.no_room_for_lane(head.due) => return self.insert_in_reserve(key, head),
+            None => self.open(key),
+        };
+        if !self.no_room(head.due) && !self.is_full(id) {
+            return self.attach(id, head, false);
+        }
+        if !self.is_full(id) && self.reserve_takes(key, head) {
+            return self.attach(id, head, true);
+        }
+        // Evict the lane's last item if this one goes before it.
+        let last = self.get(id).and_then(|l| l.displaced_by(head, self.now));
+        let Some(last) = last.and_then(|last| self.detach(last.item)) else {
+            self.add_disk_span(id, Span::at(head.position()));
+            return Inserted::Kept;
+        };
+        self.extend_span(id, Span::at(last.head.position()));
+        self.attach(id, head, last.in_reserve)
+    }
+
+    /// Tries to cache a row in the reserve. If it does not fit, it is read again later.
+    pub(super) fn insert_in_reserve(&mut self, key: &LaneKey, head: Head) -> Inserted {
+        self.insert_in_reserve_below(self.cap(), key, head)
+    }
+
+    /// Tries to cache a row found by the sweep in the reserve.
+    pub(super) fn insert_swept(&mut self, key: &LaneKey, head: Head) -> Inserted {
+        let cap = self.cap().max(self.limits.per_lane / SWEEP_LANE_DIVISOR);
+        self.insert_in_reserve_below(cap, key, head)
+    }
+
+    /// Tries to cache a row in the reserve if its lane has fewer than `cap` items.
+    fn insert_in_reserve_below(&mut self, cap: usize, key: &LaneKey, head: Head) -> Inserted {
+        if !self.reserve_takes(key, head) {
+            return Inserted::NoRoom;
+        }
+        let id = match self.find(key) {
+            Some((_, lane)) if lane.len() >= cap => return Inserted::NoRoom,
+            Some((id, _)) => id,
+            None => self.open(key),
+        };
+        self.attach(id, head, true)
+    }
+
+    fn reserve_takes(&self, key: &LaneKey, head: Head) -> bool {
+        let max = self.limits.per_shard;
+        head.due <= self.now
+            && self.tenants.reserved() < max / RESERVE_DIVISOR
+            && self.by_key.len() < max + max / RESERVE_DIVISOR
+            && self.tenants.reserved_by(&key.tenant) < max.div_ceil(TENANT_RESERVE_DIVISOR)
+    }
+
+    pub(super) fn take(&mut self, id: LaneId) -> Option<Head> {
+        let head = self.get_mut(id)?.next_head()?;
+        self.remove(head.item);
+        Some(head)
+    }
+
+    pub(super) fn remove(&mut self, item: ItemId) {
+        if let Some(held) = self.detach(item) {
+            self.update_refill_state(held.lane);
+        }
+    }
+
+    fn attach(&mut self, id: LaneId, head: Head, in_reserve: bool) -> Inserted {
+        let Some(lane) = self.slots[id as usize].as_mut() else {
+            return Inserted::NoRoom;
+        };
+        let held = CachedHead {
+            head,
+            lane: id,
+            in_reserve,
+        };
+        self.heads.insert(head.item, held);
+        if in_reserve {
+            self.tenants.count_reserved(&lane.key.tenant, 1);
+        }
+        if head.due > self.now {
+            let before = lane.next_due();
+            lane.future.insert((head.due, head));
+            self.update_wake(id, before);
+            return Inserted::Kept;
+        }
+        lane.ready.insert(head);
+        if lane.ready.len() > 1 {
+            return Inserted::Kept;
+        }
+        *self.ready.entry(lane.key.destination.clone()).or_default() += 1;
+        Inserted::Ready(id)
+    }
+
+    fn detach(&mut self, item: ItemId) -> Option<CachedHead> {
+        let held = self.heads.remove(&item)?;
+        let lane = self.slots[held.lane as usize].as_mut()?;
+        if held.in_reserve {
+            self.tenants.count_reserved(&lane.key.tenant, -1);
+        }
+        if !lane.ready.remove(&held.head) {
+            let before = lane.next_due();
+            lane.future.remove(&(held.head.due, held.head));
+            self.update_wake(held.lane, before);
+        } else if !lane.is_ready()
+            && let Some(lanes) = self.ready.get_mut(&lane.key.destination)
+        {
+            *lanes -= 1;
+            if *lanes == 0 {
+                self.ready.remove(&lane.key.destination);
+            }
+        }
+        Some(held)
+    }
+
+    /// Moves due items to the ready sets. Returns the lanes that just became ready.
+    pub(super) fn promote_due(&mut self, now: Timestamp) -> Vec<LaneId> {
+        self.now = now;
+        while let Some((due, id)) = self.rechecks.first().copied()
+            && due <= now
+        {
+            self.rechecks.pop_first();
+            self.update_refill_state(id);
+        }
+        let mut ripe = Vec::new();
+        while let Some((due, id)) = self.wakes.first().copied()
+            && due <= now
+        {
+            self.wakes.pop_first();
+            let Some(lane) = self.slots[id as usize].as_mut() else {
+                continue;
+            };
+            let was_ready = lane.is_ready();
+            while lane.next_due().is_some_and(|due| due <= now) {
+                lane.ready
+                    .extend(lane.future.pop_first().map(|(_, head)| head));
+            }
+            if !was_ready && lane.is_ready() {
+                *self.ready.entry(lane.key.destination.clone()).or_default() += 1;
+                ripe.push(id);
+            }
+            self.update_wake(id, None);
+        }
+        ripe
+    }
+
+    /// Updates the lane's entry in `wakes`. `before` is its current value there.
+    fn update_wake(&mut self, id: LaneId, before: Option<Timestamp>) {
+        let first = self.get(id).and_then(Lane::next_due);
+        if let Some(before) = before.filter(|before| Some(*before) != first) {
+            self.wakes.remove(&(before, id));
+        }
+        if let Some(first) = first {
+            self.wakes.insert((first, id));
+        }
+    }
+
+    fn open(&mut self, key: &LaneKey) -> LaneId {
+        let id = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            (self.slots.len() - 1) as LaneId
+        });
+        let tenant = self.tenants.add_lane(&key.tenant);
+        self.slots[id as usize] = Some(Lane::new(key.clone(), tenant));
+        self.by_key.insert(key.clone(), id);
+        id
+    }
+
+    /// Removes a lane that has no cached items and no span.
+    pub(super) fn close(&mut self, id: LaneId) {
+        let Some(lane) = self.slots[id as usize].take() else {
+            return;
+        };
+        self.free.push(id);
+        self.refill_queue.remove(&id);
+        self.by_key.remove(&lane.key);
+        self.tenants.remove_lane(&lane.key.tenant);
+    }
+}

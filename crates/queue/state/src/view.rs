@@ -1,0 +1,351 @@
+//! Read-only queries on a shard: summary, item list and message details. Each reads a bounded
+//! number of rows and returns a cursor if more remain.
+
+use std::sync::Arc;
+
+use message::{Destination, Ulid};
+
+use crate::{
+    DestinationCounts, Finished, Item, ItemId, ItemState, Message, Recipient, RecipientId,
+    RecipientResult, Rows, ShardState, Timestamp, Verdict,
+};
+
+/// Maximum items that one `list` call scans, matching or not. The caller continues from `next`.
+pub const LIST_SCAN_ROWS_MAX: usize = 10_000;
+
+/// Maximum items that one `list` call returns.
+pub const LIST_ITEMS_MAX: usize = 1_000;
+
+/// Maximum recipients shown per listed item. `show` returns all.
+pub const LIST_RECIPIENTS_MAX: u32 = 10;
+
+/// Recipients that `show` returns of one message, over all its items.
+pub const SHOW_RECIPIENTS_MAX: usize = 10_000;
+
+/// Destinations in one page of a summary.
+pub const SUMMARY_DESTINATIONS_MAX: usize = 1_000;
+
+/// Maximum lead of a message ID's timestamp, taken from an edge's clock, over cluster time, in ms.
+const IDS_AHEAD_MS: u64 = 600_000;
+
+/// Rows of one read.
+const PAGE_ROWS: usize = 256;
+
+/// A shard's totals and one page of per-destination counts.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Summary {
+    /// Totals and cluster time.
+    pub shard: ShardState,
+    /// A page of destinations, in order of their names.
+    pub destinations: Vec<(Destination, DestinationCounts)>,
+    /// Where the next page begins; `None`: this was the last.
+    pub next: Option<Destination>,
+}
+
+/// Returns the totals and at most `limit` destinations, starting at `from`.
+pub fn summary(rows: &mut impl Rows, from: Option<&Destination>, limit: usize) -> Summary {
+    let limit = limit.clamp(1, SUMMARY_DESTINATIONS_MAX);
+    let mut page = rows.destinations().range(from, limit + 1);
+    let next = (page.len() > limit)
+        .then(|| page.pop().map(|(destination, _)| destination))
+        .flatten();
+    let destinations = page
+        .into_iter()
+        .map(|(destination, counts)| (destination, *counts))
+        .collect();
+    Summary {
+        shard: rows.shard(),
+        destinations,
+        next,
+    }
+}
+
+/// An item's state, without its associated data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StateName {
+    /// See [`ItemState::Waiting`].
+    Waiting,
+    /// See [`ItemState::Leased`].
+    Leased,
+    /// See [`ItemState::Held`].
+    Held,
+    /// See [`ItemState::Settled`].
+    Settled,
+}
+
+impl ItemState {
+    /// Returns the state without its associated data.
+    pub fn name(&self) -> StateName {
+        match self {
+            ItemState::Waiting { .. } => StateName::Waiting,
+            ItemState::Leased { .. } => StateName::Leased,
+            ItemState::Held { .. } => StateName::Held,
+            ItemState::Settled => StateName::Settled,
+        }
+    }
+}
+
+/// What a listed item must match; `None` matches all.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Filter {
+    /// This message only.
+    pub message: Option<Ulid>,
+    /// Exact return path, case-insensitive. `<>` matches the null path.
+    pub sender: Option<String>,
+    /// Exact address of an unfinished recipient, case-insensitive.
+    pub recipient: Option<String>,
+    /// This destination.
+    pub destination: Option<Destination>,
+    /// This tenant.
+    pub tenant: Option<String>,
+    /// This state.
+    pub state: Option<StateName>,
+    /// Only items whose message arrived at or before this time.
+    pub arrived_until: Option<Timestamp>,
+    /// Only items that expire at or before this time.
+    pub expires_until: Option<Timestamp>,
+}
+
+/// An item in a list.
+#[derive(Clone, PartialEq, Debug)]
+pub struct ListedItem {
+    /// The item ID.
+    pub id: ItemId,
+    /// The item's row.
+    pub item: Arc<Item>,
+    /// The message's row.
+    pub message: Arc<Message>,
+    /// Addresses of the first [`LIST_RECIPIENTS_MAX`] unfinished recipients. A recipient matched by
+    /// the filter comes first.
+    pub recipients: Vec<Arc<str>>,
+    /// See [`deferral`].
+    pub deferral: Option<RecipientResult>,
+    /// The delivery node that holds the lease, if any.
+    pub node: Option<Arc<str>>,
+}
+
+/// A page of a list.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct List {
+    /// Matching items in order of their ids.
+    pub items: Vec<ListedItem>,
+    /// The cursor to pass as `next_ulid`, if more items remain to be scanned. An empty page can
+    /// still have one.
+    pub next: Option<ItemId>,
+}
+
+/// Lists the matching items that follow `after`.
+pub fn list(rows: &mut impl Rows, filter: &Filter, after: Option<ItemId>, limit: usize) -> List {
+    let limit = limit.clamp(1, LIST_ITEMS_MAX);
+    // A caller that asks for a short page is interactive, and needs a quick answer.
+    let scan_max = (limit * 20).clamp(LIST_SCAN_ROWS_MAX / 10, LIST_SCAN_ROWS_MAX);
+    let first = filter.message.map(|message| ItemId { message, number: 0 });
+    let mut last = after.filter(|after| first.is_none_or(|first| *after >= first));
+    let mut list = List::default();
+    let mut scanned = 0;
+    loop {
+        // The page starts with the last scanned row, if that row still exists.
+        let from = last.or(first);
+        let ids = page(rows, filter, from.as_ref());
+        let whole = ids.len() == PAGE_ROWS;
+        let seen = last;
+        for id in ids.into_iter().filter(|id| Some(*id) != seen) {
+            let later = |until: Timestamp| id.message.timestamp_ms() > until.plus(IDS_AHEAD_MS).0;
+            if filter.message.is_some_and(|message| message != id.message)
+                || filter.arrived_until.is_some_and(later)
+            {
+                return list;
+            }
+            if list.items.len() == limit || scanned == scan_max {
+                list.next = last;
+                return list;
+            }
+            scanned += 1;
+            last = Some(id);
+            list.items.extend(matching(rows, filter, id));
+        }
+        if !whole {
+            return list;
+        }
+    }
+}
+
+/// Reads one page of item IDs. Held items are few and often queried, so they have their own table.
+fn page(rows: &mut impl Rows, filter: &Filter, from: Option<&ItemId>) -> Vec<ItemId> {
+    match filter.state {
+        Some(StateName::Held) => rows
+            .held()
+            .range(from, PAGE_ROWS)
+            .into_iter()
+            .map(|(id, _)| id)
+            .collect(),
+        _ => rows
+            .items()
+            .range(from, PAGE_ROWS)
+            .into_iter()
+            .map(|(id, _)| id)
+            .collect(),
+    }
+}
+
+fn matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<ListedItem> {
+    let item = rows.items().get(&id)?;
+    let differs = filter.state.is_some_and(|state| state != item.state.name())
+        || filter
+            .destination
+            .as_ref()
+            .is_some_and(|destination| *destination != item.destination);
+    if differs {
+        return None;
+    }
+    let message = rows.messages().get(&id.message)?;
+    let sender = match &*message.return_path {
+        "" => "<>",
+        some => some,
+    };
+    if !matches_ignore_case(&filter.sender, sender)
+        || !matches_ignore_case(&filter.tenant, item.tenant(&message))
+    {
+        return None;
+    }
+    let until = |limit: Option<Timestamp>, time| limit.is_none_or(|limit| time <= limit);
+    if !until(filter.arrived_until, message.arrived)
+        || !until(filter.expires_until, message.expires)
+    {
+        return None;
+    }
+    let shown = if filter.recipient.is_some() {
+        item.recipients
+    } else {
+        LIST_RECIPIENTS_MAX
+    };
+    let open = open_recipients(rows, id, &item, shown as usize);
+    let mut recipients: Vec<Arc<str>> = open.iter().map(|row| row.address.clone()).collect();
+    if filter.recipient.is_some() {
+        let mut each = recipients.iter();
+        let found = each.position(|address| matches_ignore_case(&filter.recipient, address))?;
+        recipients[..=found].rotate_right(1);
+    }
+    recipients.truncate(LIST_RECIPIENTS_MAX as usize);
+    Some(ListedItem {
+        id,
+        node: holder(rows, &item),
+        deferral: deferral(open.iter(), &item).cloned(),
+        item,
+        message,
+        recipients,
+    })
+}
+
+/// Returns the delivery node that holds an item's lease.
+pub fn holder(rows: &mut impl Rows, item: &Item) -> Option<Arc<str>> {
+    let ItemState::Leased { session, .. } = item.state else {
+        return None;
+    };
+    Some(rows.sessions().get(&session)?.node.clone())
+}
+
+/// Compares case-insensitively, including non-ASCII letters in local parts. `None` matches
+/// everything.
+fn matches_ignore_case(wanted: &Option<String>, text: &str) -> bool {
+    wanted.as_ref().is_none_or(|wanted| {
+        wanted.eq_ignore_ascii_case(text)
+            || (!text.is_ascii() && wanted.to_lowercase() == text.to_lowercase())
+    })
+}
+
+/// The first recipients of an item.
+fn recipients(
+    rows: &mut impl Rows,
+    id: ItemId,
+    item: &Item,
+    limit: usize,
+) -> Vec<(RecipientId, Arc<Recipient>)> {
+    let first = RecipientId {
+        item: id,
+        number: 0,
+    };
+    let mut page = rows
+        .recipients()
+        .range(Some(&first), limit.min(item.recipients as usize));
+    page.retain(|(key, _)| key.item == id);
+    page
+}
+
+/// Returns an item's first unfinished recipients or, for a settled item, those awaiting a DSN.
+fn open_recipients(
+    rows: &mut impl Rows,
+    id: ItemId,
+    item: &Item,
+    limit: usize,
+) -> Vec<Arc<Recipient>> {
+    let read = match item.recipients_left == item.recipients {
+        true => limit,
+        false => item.recipients as usize,
+    };
+    let all = recipients(rows, id, item, read).into_iter();
+    let settled = item.state == ItemState::Settled;
+    let open = all.map(|(_, row)| row).filter(|row| match settled {
+        true => row.unreported_since.is_some(),
+        false => !row.is_ended(),
+    });
+    open.take(limit).collect()
+}
+
+/// Returns the last deferral of a recipient that is still waiting. The item's own reason may belong
+/// to a recipient that failed permanently.
+pub fn deferral<'a>(
+    recipients: impl Iterator<Item = &'a Arc<Recipient>>,
+    item: &Item,
+) -> Option<&'a RecipientResult> {
+    let results = recipients.filter_map(|row| row.result.as_ref());
+    let deferred = results.filter(|result| result.verdict == Verdict::Deferred);
+    deferred.max_by_key(|result| result.text == item.reason)
+}
+
+/// The result of looking up one message.
+#[derive(Clone, PartialEq, Debug)]
+pub enum MessageDetails {
+    /// The message is in the queue.
+    Live {
+        /// The message's row.
+        message: Arc<Message>,
+        /// The message's remaining items.
+        items: Vec<(ItemId, Arc<Item>)>,
+        /// Their recipients with the last results, at most [`SHOW_RECIPIENTS_MAX`].
+        recipients: Vec<(RecipientId, Arc<Recipient>)>,
+    },
+    /// The message is finished, and its dedupe record still exists.
+    Finished(Arc<Finished>),
+    /// There is no such message, or no more.
+    Unknown,
+}
+
+/// Returns everything known about a message.
+pub fn show(rows: &mut impl Rows, id: Ulid) -> MessageDetails {
+    let Some(message) = rows.messages().get(&id) else {
+        return rows
+            .finished()
+            .get(&id)
+            .map_or(MessageDetails::Unknown, MessageDetails::Finished);
+    };
+    // Every item has a recipient, so the recipient limit also bounds the items.
+    let first = ItemId {
+        message: id,
+        number: 0,
+    };
+    let mut items = rows.items().range(
+        Some(&first),
+        SHOW_RECIPIENTS_MAX.min(message.items_left as usize),
+    );
+    items.retain(|(key, _)| key.message == id);
+    let mut all = Vec::new();
+    for (id, item) in &items {
+        all.extend(recipients(rows, *id, item, SHOW_RECIPIENTS_MAX - all.len()));
+    }
+    MessageDetails::Live {
+        message,
+        items,
+        recipients: all,
+    }
+}

@@ -1,0 +1,320 @@
+//! The scheduler against the state machine: what it picks is due and waits; windows, Busy and parks
+//! hold; memory is bounded; nothing is picked twice, no lane hides another, and everything is
+//! picked in the end.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use message::Destination;
+use proptest::collection::vec;
+use proptest::prelude::*;
+use queue::scheduler::{Credit, SURVEY_EVERY_MS, WINDOW_ITEMS};
+use queue::*;
+
+use super::leader::{AMPLE, Leader, SIZE};
+use super::ops::{Op, ROOMY, TIGHT, op};
+use crate::common::{START_MS, keys, ulid};
+
+/// Only the first node takes all classes.
+fn classes(node: usize) -> &'static [&'static str] {
+    if node == 0 { &[] } else { &["default"] }
+}
+
+/// The test's model of the constraints that the scheduler must respect.
+struct Run {
+    leader: Leader,
+    sessions: [Option<LeaseSessionId>; 2],
+    windows: BTreeMap<(usize, Destination), u32>,
+    busy: BTreeMap<(usize, Destination), Timestamp>,
+    parks: BTreeMap<(usize, LaneKey), Timestamp>,
+}
+
+impl Run {
+    fn session(&self, node: usize) -> LeaseSessionId {
+        self.sessions[node].unwrap_or(LeaseSessionId(u64::MAX))
+    }
+
+    fn open(&mut self, node: usize) {
+        let name = format!("node-{node}");
+        self.sessions[node] = Some(self.leader.open(&name, classes(node)));
+        self.forget(node);
+    }
+
+    fn connect(&mut self, node: usize) {
+        if let Some(session) = self.sessions[node] {
+            let classes = classes(node).iter().map(|class| (*class).into());
+            self.leader.scheduler.connect(session, classes.collect());
+        }
+    }
+
+    /// Clears the node's windows, busy states and parks.
+    fn forget(&mut self, node: usize) {
+        self.windows.retain(|(of, _), _| *of != node);
+        self.busy.retain(|(of, _), _| *of != node);
+        self.parks.retain(|(of, _), _| *of != node);
+    }
+
+    /// How many unsettled items of the lane the node wants now.
+    fn wants(&self, node: usize, lane: &LaneKey) -> usize {
+        let to = (node, lane.destination.clone());
+        let paused = self
+            .busy
+            .get(&to)
+            .max(self.parks.get(&(node, lane.clone())));
+        let takes = node == 0 || classes(node).contains(&&*lane.class);
+        if self.sessions[node].is_none() || !takes || paused > Some(&self.leader.now()) {
+            return 0;
+        }
+        self.windows.get(&to).copied().unwrap_or(WINDOW_ITEMS) as usize
+    }
+
+    /// Returns the node's leased and proposed item counts, by lane.
+    fn held(&mut self, node: usize) -> BTreeMap<LaneKey, usize> {
+        let session = self.session(node);
+        let leased = self.leader.leased().into_iter();
+        let mut items: Vec<ItemId> = leased.filter(|g| g.1 == session).map(|g| g.0).collect();
+        let proposed = self.leader.proposed.iter().filter(|(to, _)| *to == session);
+        items.extend(proposed.flat_map(|(_, items)| items));
+        let mut held = BTreeMap::new();
+        for lane in items.into_iter().flat_map(|item| self.leader.lane_of(item)) {
+            *held.entry(lane).or_default() += 1;
+        }
+        held
+    }
+
+    fn proposed(&self) -> BTreeSet<ItemId> {
+        let proposed = self.leader.proposed.iter();
+        proposed.flat_map(|(_, items)| items.clone()).collect()
+    }
+
+    /// The lanes with an item that was due by then and is not picked.
+    fn waiting(&mut self, by: Timestamp) -> BTreeSet<LaneKey> {
+        let proposed = self.proposed();
+        let all = keys(self.leader.world.rows.due().range(None, usize::MAX));
+        all.into_iter()
+            .filter(|key| key.due <= by && !proposed.contains(&key.item))
+            .flat_map(|key| self.leader.lane_of(key.item))
+            .collect()
+    }
+
+    fn step(&mut self, op: Op) {
+        let now = self.leader.now();
+        let sessions = [self.session(0), self.session(1)];
+        let leader = &mut self.leader;
+        match op {
+            Op::Append(lane, priority) => {
+                leader.append_with(&lane, priority, Vec::new());
+            }
+            Op::Campaign(mut lane, tenants) => {
+                for tenant in tenants {
+                    lane.tenant = tenant.into();
+                    leader.append_to(&lane);
+                }
+            }
+            Op::Express(node, lane) => self.express(node, lane),
+            Op::Open(node) => self.open(node),
+            Op::Expire(node) => {
+                if let Some(session) = self.sessions[node].take() {
+                    let retry = now.plus(60_000);
+                    leader.apply(Command::ExpireSession { session, retry });
+                }
+            }
+            Op::Disconnect(node) => {
+                leader.scheduler.disconnect(sessions[node]);
+                self.parks.retain(|(of, _), _| *of != node);
+                self.connect(node);
+            }
+            Op::Pick(node, credit) => self.pick(node, credit),
+            Op::Serve(node) => self.serve(node),
+            Op::Commit => leader.commit(),
+            Op::Drop => {
+                for item in leader.proposed.pop().into_iter().flat_map(|p| p.1) {
+                    leader.scheduler.unpick(item);
+                }
+            }
+            Op::Settle { n, retry } => {
+                let leased = leader.leased();
+                if let Some(grant) = leased.get(n % leased.len().max(1)) {
+                    leader.settle(*grant, retry.map(|ms| now.plus(ms)));
+                }
+            }
+            Op::DeferAll(ms) => {
+                for (n, grant) in (0..).zip(leader.leased()) {
+                    leader.settle(grant, Some(now.plus(ms + n % 5 * 9_000)));
+                }
+            }
+            Op::Admin { n, action } => {
+                use AdminAction::*;
+                let all = keys(leader.world.rows.items().range(None, usize::MAX));
+                leader.apply(Command::Admin(Admin {
+                    action: [Hold, Release, Retry, Drop][action as usize],
+                    items: Vec::from_iter(all.get(n % all.len().max(1)).copied()),
+                    actor: "".into(),
+                    reason: "".into(),
+                }));
+            }
+            Op::Window(node, LaneKey { destination, .. }, items) => {
+                leader.scheduler.window(sessions[node], &destination, items);
+                self.windows.insert((node, destination), items);
+            }
+            Op::Busy(node, LaneKey { destination, .. }, ms) => {
+                let until = now.plus(ms);
+                leader.scheduler.busy(sessions[node], &destination, until);
+                self.busy.insert((node, destination), until);
+            }
+            Op::EndBusy(LaneKey { destination, .. }) => {
+                leader.scheduler.end_busy(&destination);
+                self.busy.retain(|(_, to), _| *to != destination);
+                self.parks
+                    .retain(|(_, to), _| to.destination != destination);
+            }
+            Op::Park(node, lane, ms) => {
+                let (session, until) = (sessions[node], now.plus(ms));
+                leader.scheduler.park(session, &lane, until, "".into());
+                self.parks.insert((node, lane), until);
+            }
+            Op::Load => leader.load(),
+            Op::Sleep(ms) => leader.world.now += ms,
+            Op::NewLeader => {
+                leader.fail_over();
+                for node in 0..2 {
+                    self.forget(node);
+                    self.connect(node);
+                }
+            }
+        }
+        let max = self.leader.limits.per_shard;
+        assert!(self.leader.scheduler.heads() <= max + max / 8);
+    }
+
+    fn express(&mut self, node: usize, lane: LaneKey) {
+        let (session, now) = (self.session(node), self.leader.now());
+        if !self
+            .leader
+            .scheduler
+            .can_grant_on_append(session, &lane, now, AMPLE)
+        {
+            return;
+        }
+        assert!(
+            !self.waiting(now).contains(&lane),
+            "something waits before it"
+        );
+        let held = self.held(node).remove(&lane).unwrap_or(0);
+        assert!(held < self.wants(node, &lane), "{lane:?} is not wanted");
+        let item = ItemId {
+            message: ulid(START_MS, self.leader.appended + 1),
+            number: 0,
+        };
+        let grant = ExpressGrant {
+            number: 0,
+            session,
+            deadline: now.plus(600_000),
+        };
+        let leader = &mut self.leader;
+        leader.scheduler.reserve(session, item, lane.clone(), SIZE);
+        leader.append_with(&lane, 0, vec![grant]);
+    }
+
+    fn pick(&mut self, node: usize, credit: Credit) {
+        let mut seen = self.proposed();
+        let picked = self.leader.pick_within(self.session(node), credit);
+        assert!(picked.len() <= credit.items);
+        let held = self.held(node);
+        for item in picked {
+            assert!(seen.insert(item), "{item:?} picked twice");
+            let lane = self.leader.lane_of(item).expect("picked what lives");
+            let row = self.leader.world.rows.items().get(&item).expect("lives");
+            let ItemState::Waiting { due } = row.state else {
+                panic!("{item:?} does not wait")
+            };
+            assert!(due <= self.leader.now(), "picked before it is due");
+            assert!(
+                held[&lane] <= self.wants(node, &lane),
+                "{lane:?} is not wanted"
+            );
+        }
+    }
+
+    /// While memory has room, the node gets an item of every lane that it wants, whatever waits in
+    /// the others.
+    fn serve(&mut self, node: usize) {
+        self.leader.survey();
+        // Rows of the present minute may be late.
+        let waiting = self.waiting(Timestamp(self.leader.world.now / 60_000 * 60_000 - 1));
+        self.pick(node, AMPLE);
+        // A proposed grant counts against the window even if its item has since been deleted.
+        let mut proposed = self.proposed().into_iter();
+        if self.leader.limits != ROOMY || proposed.any(|item| self.leader.lane_of(item).is_none()) {
+            return;
+        }
+        let held = self.held(node);
+        for lane in waiting {
+            let served = held.contains_key(&lane);
+            assert!(served || self.wants(node, &lane) == 0, "{lane:?} waits");
+        }
+    }
+
+    /// Delivers every lease and advances time, then asserts that nothing is left waiting.
+    fn drain(&mut self) {
+        if self.sessions[0].is_none() || self.windows.values().any(|items| *items == 0) {
+            self.open(0);
+        }
+        for _ in 0..1_000 {
+            self.leader.load();
+            self.pick(0, AMPLE);
+            let proposed = !self.leader.proposed.is_empty();
+            while !self.leader.proposed.is_empty() {
+                self.leader.commit();
+            }
+            let leased = self.leader.leased();
+            let idle = !proposed && leased.is_empty();
+            leased
+                .into_iter()
+                .for_each(|grant| self.leader.settle(grant, None));
+            if !idle {
+                continue;
+            }
+            let Some((key, _)) = self.leader.world.rows.due().range(None, 1).pop() else {
+                assert_eq!(self.leader.scheduler.heads(), 0);
+                return;
+            };
+            // The scheduler must wake when the first item is due, or within that minute if the item
+            // is behind higher-priority rows left on disk. It may also wake when a pause ends or a
+            // survey step is due.
+            let wake = self.leader.scheduler.next_wake().expect("something waits");
+            let pauses = self.busy.values().chain(self.parks.values()).copied();
+            let others = [
+                Timestamp((key.minute + 1) * 60_000 - 1),
+                self.leader.now().plus(SURVEY_EVERY_MS),
+            ];
+            assert!(
+                Some(wake) <= pauses.chain(others).max(),
+                "sleeps until {wake:?}, {key:?} is due"
+            );
+            self.leader.world.now = self.leader.world.now.max(wake.0);
+        }
+        panic!(
+            "left waiting: {:?}",
+            self.leader.world.rows.due().range(None, 9)
+        );
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn every_waiting_item_is_picked_once_when_eligible(roomy: bool, ops in vec(op(), 1..150)) {
+        let mut run = Run {
+            leader: Leader::new(if roomy { ROOMY } else { TIGHT }),
+            sessions: [None, None],
+            windows: BTreeMap::new(),
+            busy: BTreeMap::new(),
+            parks: BTreeMap::new(),
+        };
+        for op in ops {
+            run.step(op);
+        }
+        run.drain();
+    }
+}

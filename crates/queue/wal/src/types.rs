@@ -1,0 +1,270 @@
+//! Public types of the log: entries, write tasks, locations, recovery results and disk usage. No
+//! raft-rs type appears here; `storage` and `node` convert.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use queue::ClusterId;
+
+/// Type of a Raft entry, with its on-disk value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum EntryKind {
+    /// A command of the state machine, or the empty entry of a new leader.
+    Normal = 0,
+    /// A membership change of one node.
+    ConfChange = 1,
+    /// A membership change by joint consensus.
+    ConfChangeV2 = 2,
+}
+
+/// One Raft entry: a command (`context`) and the bytes of bodies that it brings (`data`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// Raft index, from 1.
+    pub index: u64,
+    /// Raft term in which the entry was created.
+    pub term: u64,
+    /// Entry type.
+    pub kind: EntryKind,
+    /// The command, encoded as defined in `log.proto`.
+    pub context: Bytes,
+    /// Message bodies or DSNs, unmodified.
+    pub data: Bytes,
+}
+
+/// Persistent state of a Raft group (Raft paper, figure 2).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HardState {
+    /// Latest term seen.
+    pub term: u64,
+    /// Peer voted for in `term`, 0 = nobody.
+    pub vote: u64,
+    /// Highest index known to be committed.
+    pub commit: u64,
+}
+
+/// The data that one `Ready` of a Raft group needs persisted.
+#[derive(Clone, Debug)]
+pub struct WriteTask {
+    /// Raft group.
+    pub group: u32,
+    /// Number of the `Ready`; comes back in [`CompletedWrite`].
+    pub number: u64,
+    /// Entries in rising order; the first may lie below the last one written, which then truncates
+    /// the suffix.
+    pub entries: Vec<Entry>,
+    /// The hard state, when it changed.
+    pub hard_state: Option<HardState>,
+    /// (index, term) of a snapshot to install before the entries. The group's log is emptied and
+    /// continues after it.
+    pub reset: Option<(u64, u64)>,
+    /// Whether the entries only settle items, grant leases or maintain lease sessions. Such a task
+    /// may use the two reserved segments.
+    pub urgent: bool,
+}
+
+/// Location of a record on disk. The reader detects a stale location by checking the record's
+/// group, index and segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub struct Location {
+    /// Segment number, never reused.
+    pub segment: u64,
+    /// Offset of the record's header in the segment's file, bytes.
+    pub offset: u32,
+    /// Length of the context, bytes.
+    pub context_len: u32,
+    /// Length of the data that follows the context, bytes.
+    pub data_len: u32,
+}
+
+/// Confirmation that a write task is durable (its fdatasync returned).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CompletedWrite {
+    /// Raft group of the task.
+    pub group: u32,
+    /// Number of the task.
+    pub number: u64,
+    /// Index and place of every entry of the task, in order.
+    pub locations: Vec<(u64, Location)>,
+}
+
+/// The log's contents as recovered on open.
+#[derive(Debug, Default)]
+pub struct RecoveredLog {
+    /// Every group that ever wrote a hard state, an entry or a truncation.
+    pub groups: BTreeMap<u32, RecoveredGroup>,
+    /// Bytes of an unacknowledged last batch that were dropped, for the start-up message; 0 = a
+    /// clean end.
+    pub torn_bytes: u64,
+    /// Number of segments read. 0 means the log was never initialized or its disk was lost.
+    pub segments: usize,
+    /// Acknowledged entries with corrupt payloads, all at or below [`LogConfig::applied`]. They are
+    /// fetched from another replica if still needed.
+    pub damaged: Vec<DamagedEntry>,
+}
+
+/// An entry that was durable but is now corrupt or unreadable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DamagedEntry {
+    /// Raft group.
+    pub group: u32,
+    /// Raft index.
+    pub index: u64,
+    /// Raft term.
+    pub term: u64,
+    /// Location of the record on disk.
+    pub location: Location,
+    /// Whether the record is a relocated copy of the entry's data rather than part of the group's
+    /// log.
+    pub copy: bool,
+}
+
+/// Recovered state of one Raft group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecoveredGroup {
+    /// Term, vote and commit.
+    pub hard_state: HardState,
+    /// Index and term of the last truncated entry. `entries` starts right after it.
+    pub truncated: (u64, u64),
+    /// The retained entries, without gaps. Bodies are not loaded into memory.
+    pub entries: Vec<RecoveredEntry>,
+}
+
+impl RecoveredGroup {
+    /// Returns the term of a retained entry or of the last truncated entry.
+    pub fn term_of(&self, index: u64) -> Option<u64> {
+        if index == self.truncated.0 {
+            return Some(self.truncated.1);
+        }
+        let at = self
+            .entries
+            .binary_search_by_key(&index, |entry| entry.index);
+        at.ok().map(|at| self.entries[at].term)
+    }
+
+    /// The last index of the group's log.
+    pub fn last_index(&self) -> u64 {
+        self.entries
+            .last()
+            .map_or(self.truncated.0, |entry| entry.index)
+    }
+}
+
+/// Metadata of a recovered entry, without its payload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecoveredEntry {
+    /// Raft index.
+    pub index: u64,
+    /// Raft term.
+    pub term: u64,
+    /// Entry type.
+    pub kind: EntryKind,
+    /// Location of the record on disk.
+    pub location: Location,
+}
+
+/// An entry's data, to be copied to a garbage collector segment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RelocatedEntry {
+    /// Raft group.
+    pub group: u32,
+    /// Raft index.
+    pub index: u64,
+    /// Raft term of the entry.
+    pub term: u64,
+    /// Digest of `data`.
+    pub digest: message::Digest,
+    /// The entry's data, whole.
+    pub data: Bytes,
+}
+
+/// Usage of the log's disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskUsage {
+    /// Total capacity in bytes: `disk_bytes`, or the file system's size.
+    pub limit: u64,
+    /// Used bytes, excluding spare segments.
+    pub used: u64,
+    /// Spare segments and those that could still be made.
+    pub free_segments: u64,
+    /// Free bytes unavailable to mail: the segments reserved for writes that free space, plus the
+    /// unusable end of the last one.
+    pub reserved: u64,
+    /// Whether new mail must be rejected, because only the reserved segments are free or free space
+    /// is below the reserve.
+    pub full: bool,
+    /// `used` of `limit`, percent, 0 to 100.
+    pub percent: u8,
+}
+
+/// Summary of a segment, for the code that tracks live data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SegmentInfo {
+    /// Segment number.
+    pub id: u64,
+    /// 0 if written by the Raft log. For a garbage collector segment, how many times its data has
+    /// been copied.
+    pub generation: u32,
+    /// Nothing more will be written into it.
+    pub sealed: bool,
+    /// All its entries are truncated in every group, and no copy into it waits for the state's
+    /// flush.
+    pub truncated: bool,
+    /// Highest index of each group in it, overwritten entries included.
+    pub last: BTreeMap<u32, u64>,
+}
+
+/// Truncation point beyond any index, used for a replica removed from this node. Its entries are
+/// ignored and their segments released.
+pub const REMOVED_REPLICA: (u64, u64) = (1 << 62, 0);
+
+/// Configuration of a log.
+#[derive(Clone, Debug)]
+pub struct LogConfig {
+    /// The cluster that the segments must belong to.
+    pub cluster_id: ClusterId,
+    /// The store incarnation that the segments must belong to.
+    pub incarnation: u128,
+    /// Size of a segment file, bytes; raised to hold one entry of `max_entry_bytes`.
+    pub segment_bytes: u64,
+    /// The most that the log may use of its disk, bytes; None = the file system's size.
+    pub disk_bytes: Option<u64>,
+    /// Largest context and data of one entry together, bytes.
+    pub max_entry_bytes: u32,
+    /// A batch is flushed when it is this long, bytes; one entry may exceed it.
+    pub batch_bytes: usize,
+    /// Durably applied index of each group. Corrupt bodies up to this index can be repaired,
+    /// because they are never applied again. Any other corruption makes opening fail.
+    pub applied: BTreeMap<u32, u64>,
+    /// Log IDs of this node's replicas, or `None` for all. Other replicas are truncated to
+    /// [`REMOVED_REPLICA`].
+    pub replicas: Option<std::collections::BTreeSet<u32>>,
+    /// Whether a background thread prepares spare segments. If not (in simulation), call
+    /// [`super::Segments::maintain`].
+    pub background: bool,
+}
+
+impl LogConfig {
+    /// Default size of a segment file.
+    pub const SEGMENT_BYTES: u64 = 64 << 20;
+    /// A body chunk of 1 MiB and a command of 256 KiB.
+    pub const MAX_ENTRY_BYTES: u32 = (1 << 20) + (256 << 10);
+    /// Default batch size. Disks reach full bandwidth at 1 to 4 MiB per flush.
+    pub const BATCH_BYTES: usize = 4 << 20;
+
+    /// The defaults for a store.
+    pub fn new(cluster_id: ClusterId, incarnation: u128) -> Self {
+        Self {
+            cluster_id,
+            incarnation,
+            segment_bytes: Self::SEGMENT_BYTES,
+            disk_bytes: None,
+            max_entry_bytes: Self::MAX_ENTRY_BYTES,
+            batch_bytes: Self::BATCH_BYTES,
+            applied: BTreeMap::new(),
+            replicas: None,
+            background: true,
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! DKIM signatures: what they cover, whether they align with From, and whether they verify.
+
+use dns::Resolver;
+use verify::dkim::{Inspection, SIGNATURES_MAX};
+use verify::{Outcome, Verifier, shared_labels};
+
+use crate::finding::{Check, Finding};
+use crate::message::{Message, normalize};
+
+const DKIM: Check = Check("DKIM");
+const ALIGNMENT: Check = Check("DMARC alignment");
+const VERIFICATION: Check = Check("DKIM verification");
+
+/// Fields that change what a reader sees or where a reply goes (RFC 6376 section 5.4.1).
+const IMPORTANT_FIELDS: [&str; 8] = [
+    "Subject",
+    "To",
+    "Cc",
+    "Reply-To",
+    "Date",
+    "Message-ID",
+    "Content-Type",
+    "Content-Transfer-Encoding",
+];
+
+fn describe(selector: Option<&str>, domain: Option<&str>) -> String {
+    match (selector, domain) {
+        (Some(selector), Some(domain)) => format!("signature {selector} of {domain}"),
+        _ => "a signature".to_owned(),
+    }
+}
+
+pub(crate) fn covers(signature: &Inspection, name: &str) -> bool {
+    let mut signed = signature.fields.iter();
+    signed.any(|field| field.eq_ignore_ascii_case(name))
+}
+
+pub(crate) fn signatures(message: &Message<'_>, signatures: &[Inspection]) -> Vec<Finding> {
+    if signatures.is_empty() {
+        return vec![DKIM.warning(
+            "the message has no DKIM signature",
+            "Give the sending domain a DKIM key, and check the message as the recipient gets it.",
+        )];
+    }
+    let check = |signature: &Inspection| coverage(message, signature);
+    let mut findings: Vec<Finding> = signatures.iter().flat_map(check).collect();
+    if message.count("DKIM-Signature") > SIGNATURES_MAX {
+        findings.push(DKIM.note(
+            &format!("only the first {SIGNATURES_MAX} signatures were checked"),
+            "Remove signatures that you do not need. Receivers also limit how many they verify.",
+        ));
+    }
+    findings
+}
+
+fn coverage(message: &Message<'_>, signature: &Inspection) -> Vec<Finding> {
+    let name = describe(signature.selector.as_deref(), signature.domain.as_deref());
+    if let Some(fault) = signature.fault {
+        return vec![DKIM.error(
+            &format!("{name} is invalid: {fault}"),
+            "Sign with rsa-sha256 or ed25519-sha256, after the last change to the message.",
+        )];
+    }
+    let mut problems = Vec::new();
+    let mut unsigned = IMPORTANT_FIELDS.to_vec();
+    unsigned.retain(|field| message.has(field) && !covers(signature, field));
+    if !unsigned.is_empty() {
+        problems.push(DKIM.warning(
+            &format!("{name} leaves unsigned: {}", unsigned.join(", ")),
+            "Add these fields to the signer's list (h=), so that nobody can replace them.",
+        ));
+    }
+    if signature.has_length_limit {
+        problems.push(DKIM.warning(
+            &format!("{name} leaves anything appended to the body unsigned"),
+            "Turn off the signer's body length limit (l=).",
+        ));
+    }
+    let passed = format!("{name} matches the body and lists the important fields");
+    DKIM.summarize(problems, &passed)
+}
+
+/// Checks DKIM alignment with From. The organizational domain is unknown without DNS, so sibling
+/// domains get only a note.
+pub(crate) fn alignment(message: &Message<'_>, signatures: &[Inspection]) -> Option<Finding> {
+    let domains = message::author::domains(message.value("From")?.as_bytes());
+    let author = domains.first()?.as_deref()?;
+    let intact = signatures.iter().filter(|one| one.fault.is_none());
+    let signers = intact.filter_map(|one| one.domain.as_deref());
+    let labels = |domain: &str| domain.split('.').count();
+    let closest = signers.max_by_key(|signer| {
+        let shared = shared_labels(signer, author);
+        (*signer == author, shared, shared == labels(signer))
+    })?;
+    let shared = shared_labels(closest, author);
+    let remedy = "Sign with a key of the domain in From. Otherwise DMARC passes only if SPF does, \
+        for an envelope sender at that domain.";
+    Some(if closest == author {
+        ALIGNMENT.pass(&format!("signed by {author}, the domain in From"))
+    } else if shared < 2 {
+        let text = format!("signed by {closest}, which is not aligned with {author}");
+        ALIGNMENT.warning(&text, remedy)
+    } else if shared == labels(closest).min(labels(author)) {
+        let text = format!("signed by {closest}, which has relaxed alignment with {author}");
+        ALIGNMENT.pass(&text)
+    } else {
+        let text = format!("{closest} and {author} align only if one organization owns both");
+        ALIGNMENT.note(&text, remedy)
+    })
+}
+
+/// The result of [`verify_signatures`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SignatureFindings {
+    /// Signatures that passed or failed.
+    pub decided: Vec<Finding>,
+    /// Signatures whose key lookup got no answer.
+    pub unanswered: Vec<Finding>,
+}
+
+/// Verifies the DKIM signatures against their published keys. An unsigned message causes no lookup.
+pub async fn verify_signatures(
+    message: &[u8],
+    resolver: Resolver,
+    now_seconds: u64,
+) -> SignatureFindings {
+    let mut verified = SignatureFindings::default();
+    let bytes = normalize(message);
+    let message = match Message::parse(&bytes) {
+        Ok(message) if message.has("DKIM-Signature") => message,
+        _ => return verified,
+    };
+    // A file has no SMTP client, so the results for SPF are ignored.
+    let mut verification = Verifier::new(resolver).begin_without_address("localhost", None);
+    verification.header(message.header, now_seconds);
+    verification.body(message.body);
+    for result in verification.finish().await.dkim {
+        let name = describe(result.selector.as_deref(), result.domain.as_deref());
+        let reason = result.reason.unwrap_or_default();
+        match result.outcome {
+            Outcome::Pass => {
+                let text = format!("{name} verifies with its published key");
+                verified.decided.push(VERIFICATION.pass(&text));
+            }
+            Outcome::TempError => verified.unanswered.push(VERIFICATION.warning(
+                &format!("{name} could not be verified: {reason}"),
+                "Try again, or ask another name server.",
+            )),
+            // The summary of the signatures beyond the limit, which `examine` reports.
+            Outcome::Policy if result.domain.is_none() => {}
+            _ => verified.decided.push(VERIFICATION.error(
+                &format!("{name} does not verify: {reason}"),
+                "Check the key with `postroad doctor DOMAIN --selector SELECTOR`, and that \
+                 nothing changes the message after it is signed.",
+            )),
+        }
+    }
+    verified
+}

@@ -1,0 +1,227 @@
+//! The methods that the gateway forwards, and the verb on the RelayCluster that each needs. All
+//! others are refused.
+//!
+//! `WatchConfig` is left out because documents hold password verifiers, `Fetch` because it returns
+//! bodies unlogged, and `PutConfig` because on Kubernetes the operator writes the configuration.
+
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use prost::Message;
+use proto::v1;
+use tonic::Status;
+
+use crate::access::Verb::{self, Get, ReadContent, Update};
+
+/// Takes a request and the user's name. Returns the request to forward and a description for the
+/// audit log.
+pub type Prepare = fn(Bytes, &str) -> Result<(Bytes, String), Status>;
+
+const PACKAGE: &str = "/postroad.v1.";
+
+/// The forwarded methods, which must be unary or server-streaming. A request that names its actor
+/// needs a function like [`act`].
+const METHODS: &[(&str, Verb, Prepare)] = &[
+    ("Queue/WatchTopology", Get, unchanged),
+    ("Admin/Status", Get, unchanged),
+    ("Admin/Summary", Get, unchanged),
+    ("Admin/List", Get, unchanged),
+    ("Admin/Show", Get, unchanged),
+    ("Admin/ReadContent", ReadContent, read_content),
+    ("Admin/Members", Get, unchanged),
+    ("Config/ConfigStatus", Get, without_documents),
+    // The response lists accounts and webhooks, which Kubernetes' `view` role must not see.
+    ("Config/TenantResources", Update, list_resources),
+    ("Records/Get", Get, unchanged),
+    ("Records/List", Get, unchanged),
+    ("Records/Write", Update, write_records),
+    ("History/Find", Get, unchanged),
+    ("History/Read", Get, unchanged),
+    ("History/Seek", Get, unchanged),
+    ("History/Report", Get, unchanged),
+    ("History/Coverage", Get, unchanged),
+    ("Pacing/Why", Get, unchanged),
+    ("Pacing/Pause", Update, pause),
+    ("Admin/Act", Update, act),
+    ("Admin/AddNode", Update, logged::<v1::AddNodeRequest>),
+    ("Admin/RemoveNode", Update, logged::<v1::RemoveNodeRequest>),
+    (
+        "Admin/MoveLeaders",
+        Update,
+        logged::<v1::MoveLeadersRequest>,
+    ),
+    (
+        "Admin/SetReplicationFactor",
+        Update,
+        logged::<v1::SetReplicationFactorRequest>,
+    ),
+    ("Admin/Upgrade", Update, logged::<v1::UpgradeRequest>),
+];
+
+pub fn find(path: &str) -> Result<(Verb, Prepare), Status> {
+    let name = path.strip_prefix(PACKAGE);
+    match METHODS.iter().find(|row| Some(row.0) == name) {
+        Some(&(_, verb, prepare)) => Ok((verb, prepare)),
+        None => Err(not_offered(path)),
+    }
+}
+
+fn not_offered(what: &str) -> Status {
+    Status::permission_denied(format!(
+        "the operator's gateway does not offer {what}; use `kubectl get` and `kubectl apply` for resources, \
+         or call the queue with an admin certificate (--queue and --pki)"
+    ))
+}
+
+fn decode<M: Message + Default>(request: Bytes) -> Result<M, Status> {
+    M::decode(request).map_err(|error| Status::invalid_argument(error.to_string()))
+}
+
+fn unchanged(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
+    Ok((request, String::new()))
+}
+
+fn list_resources(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
+    Ok((request, "list the tenant's resources".to_owned()))
+}
+
+/// Logs the whole request, so it suits only requests without mail addresses.
+fn logged<M: Message + Default + Debug>(
+    request: Bytes,
+    _: &str,
+) -> Result<(Bytes, String), Status> {
+    let decoded: M = decode(request.clone())?;
+    Ok((request, format!("{decoded:?}")))
+}
+
+/// Replaces the actor that the client claims with the authenticated user.
+fn act(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
+    let mut act: v1::ActRequest = decode(request)?;
+    act.actor = user.into();
+    let (action, items) = (act.action(), act.items.len());
+    let description = format!("{action:?} {items} item(s) of shard {}", act.shard);
+    Ok((act.encode_to_vec().into(), description))
+}
+
+/// Replaces the actor as [`act`] does. The reason is free text and may name a person, so it is not
+/// logged.
+fn pause(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
+    let mut decoded: v1::PauseRequest = decode(request)?;
+    let description = match &mut decoded.pause {
+        None => "list the pauses".to_owned(),
+        Some(pause) => {
+            pause.actor = user.into();
+            let verb = match (decoded.resume, decoded.for_ms) {
+                (true, _) => "resume".to_owned(),
+                (false, 0) => "pause".to_owned(),
+                (false, ms) => format!("pause for {ms} ms"),
+            };
+            format!(
+                "{verb}: provider {:?}, tenant {:?}, class {:?}",
+                pause.provider, pause.tenant, pause.class
+            )
+        }
+    };
+    Ok((decoded.encode_to_vec().into(), description))
+}
+
+/// Replaces the actor as [`act`] does. The queue node logs the read.
+fn read_content(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
+    let mut decoded: v1::ReadContentRequest = decode(request)?;
+    decoded.actor = user.into();
+    Ok((decoded.encode_to_vec().into(), String::new()))
+}
+
+/// Logs only the number of records, because keys hold mail addresses. Rejects events, which only
+/// nodes may write.
+fn write_records(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
+    let batch: v1::WriteRecordsRequest = decode(request.clone())?;
+    if !batch.events.is_empty() {
+        return Err(not_offered("writing events"));
+    }
+    let description = format!("{} record(s) of shard {}", batch.writes.len(), batch.shard);
+    Ok((request, description))
+}
+
+/// Rejects requests for the document list. It contains digests, and an account's digest is derived
+/// from its password.
+fn without_documents(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
+    match decode::<v1::ConfigStatusRequest>(request.clone())?.limit {
+        0 => unchanged(request, user),
+        _ => Err(not_offered("configuration documents")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_row_names_a_method_that_exists() {
+        let generated = include_str!("../../../crates/cluster/rpc/src/gen/postroad.v1.rs");
+        for (name, ..) in METHODS {
+            assert!(
+                generated.contains(&format!("\"{PACKAGE}{name}\"")),
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn credentials_bodies_and_unknown_methods_are_refused() {
+        for name in [
+            "Config/WatchConfig",
+            "Config/PutConfig",
+            "Queue/Fetch",
+            "Pacing/Share",
+            "Admin/Status/../Act",
+            "Admin/",
+        ] {
+            assert!(find(&format!("{PACKAGE}{name}")).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_pause_needs_update_and_names_the_authenticated_user() {
+        assert!(find(&format!("{PACKAGE}Pacing/Why")).unwrap().0 == Get);
+        let (verb, prepare) = find(&format!("{PACKAGE}Pacing/Pause")).unwrap();
+        assert!(verb == Update);
+        let by = |actor: &str| v1::PauseRequest {
+            pause: Some(v1::ManualPause {
+                provider: "gmail".into(),
+                actor: actor.into(),
+                reason: "bob complained".into(),
+                ..Default::default()
+            }),
+            for_ms: 1_000,
+            resume: false,
+        };
+        let (sent, logged) = prepare(by("root").encode_to_vec().into(), "alice").unwrap();
+        assert_eq!(decode::<v1::PauseRequest>(sent).unwrap(), by("alice"));
+        assert_eq!(
+            logged,
+            r#"pause for 1000 ms: provider "gmail", tenant "", class """#
+        );
+        // A request for the list must not become a pause of all mail.
+        assert!(prepare(Bytes::new(), "alice").unwrap().0.is_empty());
+    }
+
+    #[test]
+    fn reading_content_needs_its_own_verb_and_names_the_authenticated_user() {
+        let (verb, prepare) = find(&format!("{PACKAGE}Admin/ReadContent")).unwrap();
+        assert_eq!(verb.to_string(), "read-content");
+        let by = |actor: &str| v1::ReadContentRequest {
+            offset: 7,
+            actor: actor.into(),
+            ..Default::default()
+        };
+        let (sent, _) = prepare(by("root").encode_to_vec().into(), "alice").unwrap();
+        assert_eq!(decode::<v1::ReadContentRequest>(sent).unwrap(), by("alice"));
+    }
+
+    #[test]
+    fn a_truncated_request_is_refused() {
+        let refusal = act(Bytes::from_static(b"\x2a\x07"), "alice").unwrap_err();
+        assert_eq!(refusal.code(), tonic::Code::InvalidArgument);
+    }
+}
