@@ -5,12 +5,13 @@ use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use dns::AuthoritativeResolver;
 use kube::runtime::events::{Event, EventType, Recorder};
 use kube::{Client, Resource};
+use parking_lot::Mutex;
 use resource::{AddressScope, address_scope};
 use rpc::Role;
 use rpc::client::{ClientConfig, QueueClient};
@@ -60,7 +61,7 @@ struct Caches(Mutex<Vec<Arc<dyn Any + Send + Sync>>>);
 
 impl Caches {
     fn of_type<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         if let Some(found) = all.iter().find_map(|one| one.clone().downcast::<T>().ok()) {
             return found;
         }
@@ -113,10 +114,7 @@ impl Context {
     /// Returns the DNS client for a cluster's resolvers, or for the system resolvers if the list is
     /// empty.
     pub fn authorities(&self, resolvers: &[String]) -> Result<Arc<AuthoritativeResolver>, Error> {
-        let mut known = self
-            .authorities
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.authorities.lock();
         if let Some(known) = known.get(resolvers) {
             return Ok(known.clone());
         }
@@ -147,7 +145,7 @@ impl Context {
         ca: &CertificateAndKey,
     ) -> Result<QueueClient, Error> {
         let key = names::trust_domain(namespace, cluster);
-        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queues = self.queues.lock();
         let good = |known: &&CachedQueueClient| {
             known.ca == ca.certificate
                 && known.address == address

@@ -2,13 +2,14 @@
 //! in `config`, together with all other domains.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use dns::TxtAnswer;
 use jiff::Timestamp;
 use kube::api::Api;
 use kube::runtime::controller::Action;
+use parking_lot::Mutex;
 use resource::{
     CHALLENGE_LABEL, Condition, DnsPurpose, DnsRecord, DnsState, DomainOwnership, EVERY_DOMAIN,
     RelayCluster, RelayDomain, apex, challenge,
@@ -44,7 +45,7 @@ struct NamespaceLimiter(Mutex<HashMap<String, Arc<()>>>);
 impl NamespaceLimiter {
     /// Acquires a permit, which is released on drop. Returns `None` at the namespace's limit.
     fn take(&self, namespace: &str) -> Option<Arc<()>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, turns| Arc::strong_count(turns) > 1);
         let turns = all.entry(namespace.to_owned()).or_default();
         (Arc::strong_count(turns) <= NAMESPACE_CONCURRENCY).then(|| turns.clone())

@@ -1,8 +1,9 @@
 //! Reconcile errors and retry backoff.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// The reason why a reconcile failed.
 #[derive(Debug, thiserror::Error)]
@@ -52,7 +53,7 @@ impl Backoff {
     /// Records a failure and returns the delay. `jitter` is a random number from 0 to 1 that adds
     /// jitter.
     pub fn failed(&self, object: &str, jitter: f64) -> Duration {
-        let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.0.lock();
         let count = failures.entry(object.to_owned()).or_default();
         let pause = INITIAL_BACKOFF
             .saturating_mul(1 << (*count).min(6))
@@ -63,7 +64,7 @@ impl Backoff {
 
     /// Resets an object's backoff after a success.
     pub fn reset(&self, object: &str) {
-        let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failures = self.0.lock();
         failures.remove(object);
     }
 }

@@ -3,11 +3,12 @@
 //! notice changes only at their next resync, minutes later.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use kube::core::object::HasStatus;
 use kube::runtime::reflector::{ObjectRef, Store};
 use kube::{Resource, ResourceExt};
+use parking_lot::Mutex;
 use resource::{ClusterRef, EdgePoolStatus, QueuePoolStatus, RelayClusterStatus};
 
 use crate::conditions::find;
@@ -126,7 +127,7 @@ impl<S: Clone + PartialEq> ChangeTracker<S> {
         object: &K,
         part: fn(&S) -> Option<String>,
     ) -> bool {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let key = (object.namespace().unwrap_or_default(), object.name_any());
         let now = ObjectSnapshot {
             uid: object.uid(),

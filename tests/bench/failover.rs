@@ -7,7 +7,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -15,6 +14,7 @@ use bytes::Bytes;
 use clap::Args;
 use harness::process::{Cluster, Sink, Spec};
 use harness::queue;
+use parking_lot::Mutex;
 use proto::v1::append_request::What;
 use rpc::client::{AppendResult, QueueClient};
 use serde_json::json;
@@ -112,7 +112,7 @@ pub async fn run(options: &Options, go_on: &KeepRunning) -> Result<()> {
 async fn first_after(accepted: &AppendTimes, at: Instant) -> Result<Duration> {
     loop {
         {
-            let mut all = accepted.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = accepted.lock();
             if let Some((_, answered)) = all.iter().find(|(begun, _)| *begun >= at) {
                 return Ok(*answered - at);
             }
@@ -141,7 +141,7 @@ async fn probe(client: QueueClient, shard: u32, accepted: AppendTimes, stop: Arc
         let outcome = client.append(shard, what).await;
         // `AlreadyQueued` counts too: the response to the first attempt was lost.
         if matches!(outcome, AppendResult::Created | AppendResult::AlreadyQueued) {
-            let mut all = accepted.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = accepted.lock();
             all.push((begun, Instant::now()));
             // Only appends right after a kill matter, so old ones can be dropped.
             if all.len() > 10_000 {

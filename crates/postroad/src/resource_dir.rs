@@ -10,10 +10,11 @@ pub mod socket;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use delivery::{Credential, Credentials};
+use parking_lot::Mutex;
 use resource::{Catalog, Compiled, DocumentKind, InvalidResources};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -109,7 +110,7 @@ impl DirSnapshot {
         }
         let mut compiled = compile(path, files.texts)?;
         // A poisoned lock still holds the previously read Secrets.
-        let mut secrets = secrets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut secrets = secrets.lock();
         let mut secrets = secrets.read(&mut compiled);
         // A directory with only a pool belongs to a pod, whose Secrets come through the queue.
         if compiled.documents.is_empty() && !path.join(crate::secret_files::SECRETS).exists() {

@@ -3,9 +3,10 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 /// Maximum number of cache entries, since callers choose the keys. Further results are not cached.
@@ -30,7 +31,7 @@ impl<K: Eq + Hash, V> Cache<K, V> {
     /// filled or used.
     pub fn cell(&self, key: K, now: Instant) -> Arc<OnceCell<V>> {
         self.sweep(now);
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock();
         // Drop failed lookups, or anyone could fill the cache with made-up tokens.
         entries.retain(|_, (_, cell)| cell.initialized() || Arc::strong_count(cell) > 1);
         if entries.len() >= ENTRIES_MAX && !entries.contains_key(&key) {
@@ -42,7 +43,7 @@ impl<K: Eq + Hash, V> Cache<K, V> {
 
     /// Removes expired entries.
     pub fn sweep(&self, now: Instant) {
-        let mut entries = self.entries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.entries.lock();
         entries.retain(|_, (created, _)| now < *created + self.ttl);
     }
 }

@@ -1,11 +1,11 @@
 //! Discovers the issuer and signing keys of ServiceAccount tokens. Edge nodes use them to verify
 //! tokens without calling the API server on each login.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::http::Request;
 use kube::Client;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -51,7 +51,7 @@ struct Discovery {
 pub async fn issuer(context: &Context) -> SecretValue<Issuer> {
     let cache = context.cache::<LastIssuer>();
     let last = &cache.0;
-    let former = last.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let former = last.lock().clone();
     let fresh = former.issuer.as_ref();
     if let Some((_, issuer)) = fresh.filter(|(read, _)| read.elapsed() < CACHE_TTL) {
         return SecretValue::Good(issuer.clone());
@@ -64,7 +64,7 @@ pub async fn issuer(context: &Context) -> SecretValue<Issuer> {
         return SecretValue::Unreadable(text, known);
     }
     let read = read(&context.client).await;
-    let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = last.lock();
     match read {
         Ok(issuer) => {
             last.issuer = Some((Instant::now(), issuer.clone()));

@@ -1,6 +1,6 @@
 //! Tests of which account and smart host Secrets are read, and what nodes get from them.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Path;
@@ -9,6 +9,7 @@ use k8s_openapi::ByteString;
 use kube::Client;
 use kube::runtime::events::{Recorder, Reporter};
 use kube::runtime::reflector;
+use parking_lot::Mutex;
 use resource::RelayCluster;
 use serde_json::json;
 
@@ -95,10 +96,7 @@ fn a_secret_that_fits_no_document_or_status_is_refused() {
 fn api_server(requested: &Arc<Mutex<BTreeSet<String>>>) -> Client {
     let requested = requested.clone();
     let give = move |Path((namespace, name)): Path<(String, String)>| async move {
-        requested
-            .lock()
-            .expect("nobody panics with it")
-            .insert(format!("{namespace}/{name}"));
+        requested.lock().insert(format!("{namespace}/{name}"));
         let secret = json!({
             "apiVersion": "v1", "kind": "Secret", "metadata": {"name": name, "namespace": namespace},
             "data": {"password": "cA=="},
@@ -188,6 +186,6 @@ async fn secrets_of_rejected_resources_are_not_read() {
     assert!(matches!(found[..], [Some(SecretValue::Good(_)), None]));
     let credentials = credentials(&context, &reader, &naming).await;
     assert_eq!(credentials.len(), 1);
-    let requested = requested.lock().expect("nobody panics with it").clone();
+    let requested = requested.lock().clone();
     assert_eq!(Vec::from_iter(requested), ["mail/account", "mail/good"]);
 }

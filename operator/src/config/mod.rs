@@ -18,13 +18,14 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Namespace;
 use kube::ResourceExt;
 use kube::api::Api;
 use kube::runtime::controller::Action;
+use parking_lot::Mutex;
 use resource::seal::SealingKey;
 use resource::{
     ClusterRef, DeliveryPool, DkimKey, Document, NamespacesFrom, QueuePool, RelayCluster,
@@ -196,10 +197,7 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     };
     let pushes = context.cache::<PushCache>();
     let written = {
-        let mut written = pushes
-            .written
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut written = pushes.written.lock();
         if pushed.is_ok() {
             written.insert(key.clone(), compiled.documents.as_slice().into());
         }
@@ -211,7 +209,7 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
             let waits = status_writer
                 .write_pushed(&pushed, cluster_id.as_deref())
                 .await?;
-            let mut known = pushes.known.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut known = pushes.known.lock();
             known.insert(key, pushed.known);
             Ok(Action::requeue(match waits {
                 true => pause(changed.elapsed()),
@@ -346,7 +344,7 @@ async fn labels_of(
     for name in names {
         let known = {
             let pushes = context.cache::<PushCache>();
-            let known = pushes.labels.lock().unwrap_or_else(PoisonError::into_inner);
+            let known = pushes.labels.lock();
             let recent = known
                 .get(&name)
                 .filter(|(fetched_at, _)| fetched_at.elapsed() < LABELS_TTL);
@@ -360,7 +358,7 @@ async fn labels_of(
                     .and_then(|namespace| namespace.metadata.labels)
                     .unwrap_or_default();
                 let pushes = context.cache::<PushCache>();
-                let mut known = pushes.labels.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut known = pushes.labels.lock();
                 known.insert(name.clone(), (Instant::now(), found.clone()));
                 found
             }
@@ -420,7 +418,7 @@ async fn write(
     // Remove the cached state, because it is unreliable after an error.
     let known = {
         let pushes = context.cache::<PushCache>();
-        let mut known = pushes.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = pushes.known.lock();
         known.remove(&key)
     };
     push::push(

@@ -2,10 +2,10 @@
 //! change to one domain does not reread all other domains' keys.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::Api;
+use parking_lot::Mutex;
 use resource::DkimKey;
 use resource::dkim::PublicKey;
 use resource::seal::{SealContext, Sealed, SealingKey, SealingKeys};
@@ -55,7 +55,7 @@ pub async fn seal(
     let fingerprint = format!("{} {} {cluster_id:?}", record.value, with.id());
     let remembered = {
         let cache = context.cache::<SealedKeys>();
-        let sealed = cache.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let sealed = cache.0.lock();
         sealed
             .get(&cache_key)
             .filter(|(known, _)| *known == fingerprint)
@@ -80,7 +80,7 @@ pub async fn seal(
     // Use a PEM form that older nodes can read, whatever the Secret's format.
     let made = with.seal(bound, private.pem().as_bytes());
     let cache = context.cache::<SealedKeys>();
-    let mut sealed = cache.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut sealed = cache.0.lock();
     sealed.insert(cache_key, (fingerprint, made.clone()));
     Ok(Some(made))
 }
@@ -88,7 +88,7 @@ pub async fn seal(
 /// Evicts cached keys that are not in `sent`.
 pub fn prune_cache(context: &Context, sent: &[&DkimKey]) {
     let cache = context.cache::<SealedKeys>();
-    let mut sealed = cache.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut sealed = cache.0.lock();
     if sealed.len() <= sent.len() {
         return;
     }

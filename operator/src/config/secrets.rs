@@ -4,11 +4,11 @@
 //! Contents are fetched individually, and only for referenced Secrets.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use kube::api::Api;
+use parking_lot::Mutex;
 
 use crate::context::Context;
 use crate::lookup;
@@ -75,13 +75,13 @@ impl<T> Default for SecretCache<T> {
 impl<T> SecretCache<T> {
     /// Removes and returns a cluster's entries.
     pub fn take(&self, cluster: &str) -> HashMap<String, CachedSecret<T>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.remove(cluster).unwrap_or_default()
     }
 
     /// Stores a cluster's entries.
     pub fn store(&self, cluster: &str, known: HashMap<String, CachedSecret<T>>) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.insert(cluster.to_owned(), known);
     }
 }

@@ -2,10 +2,10 @@
 //! record but not all confirm it.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use dns::{AuthoritativeResolver, TxtAnswer};
+use parking_lot::Mutex;
 use resource::dkim::{Comparison, PublicKey};
 use resource::{DnsState, KeyCheck};
 
@@ -94,7 +94,7 @@ impl RecordCheckCache {
         check: KeyCheck,
         age: Duration,
     ) -> Option<RecordCheck> {
-        let looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let looks = self.0.lock();
         let look = looks.get(name)?;
         let good = look.when.elapsed() < age && look.key == *key && look.check == check;
         good.then(|| look.found.clone())
@@ -102,7 +102,7 @@ impl RecordCheckCache {
 
     /// Caches the result of a check.
     pub(super) fn insert(&self, name: String, key: PublicKey, check: KeyCheck, found: RecordCheck) {
-        let mut looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut looks = self.0.lock();
         if looks.len() >= CACHE_ENTRIES_MAX {
             looks.clear();
         }

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, StreamExt};
@@ -14,6 +14,7 @@ use kube::runtime::WatchStreamExt;
 use kube::runtime::reflector::{self, Store};
 use kube::runtime::watcher::{self, Event};
 use kube::{Resource, ResourceExt};
+use parking_lot::Mutex;
 use resource::{DeliveryPool, DkimKey, EventSink, RelayDomain, SmartHostAuth, SubmissionAccount};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
@@ -171,7 +172,7 @@ struct ChangeTracker<K>(Arc<Mutex<HashMap<String, u64>>>, fn(&K) -> u64);
 impl<K: Resource<DynamicType = ()>> ChangeTracker<K> {
     /// Records an event and returns whether it changed a relevant field.
     fn record(&self, event: &Event<K>) -> bool {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.lock();
         let key = |object: &K| {
             format!(
                 "{}/{}",

@@ -1,12 +1,12 @@
 //! The versions of the Secrets that resources name, as the watch reports them.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Mutex, PoisonError};
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use kube::api::PartialObjectMeta;
 use kube::runtime::watcher::Event;
+use parking_lot::Mutex;
 
 /// Namespace and name of a Secret.
 type SecretKey = (String, String);
@@ -38,7 +38,7 @@ impl SecretVersions {
     /// Returns whether a Secret is unchanged since it was read. `read` is its version at that time,
     /// or `None` if it did not exist. The first call starts tracking the Secret.
     pub fn is_current(&self, place: SecretKey, read: Option<&str>) -> bool {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.lock();
         match seen.named.entry(place).or_insert(Version::NoEventYet) {
             Version::NoEventYet => true,
             Version::Of(version) => read == Some(version),
@@ -48,7 +48,7 @@ impl SecretVersions {
 
     /// Records a watch event and returns whether it changed a referenced Secret.
     pub fn record(&self, event: &Event<PartialObjectMeta<Secret>>) -> bool {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.lock();
         let TrackedSecrets { named, listed } = &mut *seen;
         let place = |secret: &PartialObjectMeta<Secret>| {
             (secret.namespace().unwrap_or_default(), secret.name_any())

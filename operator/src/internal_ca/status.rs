@@ -1,11 +1,11 @@
 //! Reports the CA's state in the RelayCluster's status and in metrics.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use authority::{Ca, CaState, Obstacle, Phase, Source};
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::conditions::{Conditions, Reason};
@@ -34,7 +34,7 @@ pub struct RotationWaits(Mutex<HashMap<String, (usize, Instant)>>);
 impl RotationWaits {
     /// Records a reconcile. Returns how long the rotation has made no progress.
     pub fn record(&self, cluster: String, status: &Status, now: Instant) -> Duration {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let pods = status.waits_for.len();
         let same = all.remove(&cluster).filter(|(before, _)| *before == pods);
         let since = same.map_or(now, |(_, since)| since);

@@ -6,12 +6,12 @@
 //! replacements use the same backoff as the kubelet does for containers.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
+use parking_lot::Mutex;
 
 /// Backoff after the second consecutive short-lived pod. It doubles with each further one.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ impl Terminations {
             return None;
         }
         let place = format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any());
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let before = all.get(&place);
         let (in_a_row, since) = match before {
             Some(ending) if ending.uid == pod.uid() => (ending.in_a_row, ending.since),

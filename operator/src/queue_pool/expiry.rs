@@ -4,9 +4,9 @@
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use proto::v1::{AdminAction, ItemFilter, ItemRef, ItemSummary};
 use rpc::client::{AdminClient, CallError};
 
@@ -47,8 +47,8 @@ impl ExpiryScans {
         Ok(())
     }
 
-    fn all(&self) -> std::sync::MutexGuard<'_, HashMap<String, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn all(&self) -> parking_lot::MutexGuard<'_, HashMap<String, Instant>> {
+        self.0.lock()
     }
 }
 

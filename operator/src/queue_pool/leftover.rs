@@ -8,7 +8,7 @@
 //! deleted next.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::apps::v1::Deployment;
@@ -17,6 +17,7 @@ use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use kube::ResourceExt;
 use kube::api::{Api, ListParams, ObjectMeta};
+use parking_lot::Mutex;
 use resource::{
     DeliveryPool, QueuePool, RelayCluster, RelayClusterSpec, RelayClusterStatus, Retention,
 };
@@ -50,7 +51,7 @@ pub struct Leftovers(Mutex<HashMap<String, Instant>>);
 impl Leftovers {
     /// Returns the time since the object was first seen, and whether this is the first time.
     fn age(&self, key: &str) -> (Duration, bool) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         let is_new = !all.contains_key(key);
         let since = all.entry(key.to_owned()).or_insert_with(Instant::now);
         (since.elapsed(), is_new)
@@ -58,7 +59,7 @@ impl Leftovers {
 
     /// Stops tracking an object that is not orphaned, or no longer exists.
     fn forget(&self, key: &str) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.remove(key);
     }
 }

@@ -5,13 +5,13 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::kubernetes::{ExternalMailServer, IMAGE, Kubernetes};
+use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::relay::{Relay, SHORT_TIMEOUT};
@@ -220,9 +220,9 @@ fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
             start.elapsed()
         );
         wait_for_login_reply(relay, "first", "250")?;
-        *password.lock().expect("nobody panics with it") = "second".into();
+        *password.lock() = "second".into();
         // Wait for sends that still use the old password.
-        let count = || answers.lock().expect("nobody panics with it").len();
+        let count = || answers.lock().len();
         let before = count();
         relay.until(
             "the application has the new password",
@@ -238,11 +238,11 @@ fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
     let changed = std::thread::scope(|scope| {
         scope.spawn(|| {
             while !over.load(Ordering::Relaxed) {
-                let password = password.lock().expect("nobody panics with it").clone();
+                let password = password.lock().clone();
                 let (own, anna) = ("orders@shop.test", "anna@world.test");
                 let answer = application(server, &password).send(own, own, anna);
                 let answer = answer.unwrap_or_else(|error| format!("{error:#}"));
-                answers.lock().expect("nobody panics with it").push(answer);
+                answers.lock().push(answer);
             }
         });
         let changed = change();
@@ -250,7 +250,7 @@ fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
         changed
     });
     changed?;
-    let answers = answers.into_inner().expect("nobody panics with it");
+    let answers = answers.into_inner();
     let refused: Vec<&String> = answers.iter().filter(|answer| *answer != "250").collect();
     ensure!(
         refused.is_empty(),

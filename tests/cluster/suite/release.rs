@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use harness::kubernetes::{IMAGE, checkout};
 use harness::process::{Verdict, VerdictFn};
+use parking_lot::Mutex;
 
 use crate::readme::shell_block;
 use crate::relay::{MAIL, OPERATOR, Relay, SHORT_TIMEOUT};
@@ -87,7 +87,7 @@ fn install_first_release(relay: &Relay<'_>) -> Result<()> {
 fn defer_the_first_once() -> VerdictFn {
     let seen = Mutex::new(BTreeSet::new());
     Box::new(move |id| {
-        if id < DEFERRED && seen.lock().unwrap().insert(id) {
+        if id < DEFERRED && seen.lock().insert(id) {
             Verdict::Defer
         } else {
             Verdict::Accept

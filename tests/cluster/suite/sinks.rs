@@ -2,10 +2,11 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use harness::kubernetes::HOST;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::relay::{MAIL, Relay, SHORT_TIMEOUT};
@@ -28,7 +29,7 @@ fn receive(stream: TcpStream, bodies: &Mutex<String>) -> Result<()> {
     }
     let mut body = vec![0; length];
     stream.read_exact(&mut body)?;
-    bodies.lock().unwrap().push_str(&String::from_utf8(body)?);
+    bodies.lock().push_str(&String::from_utf8(body)?);
     Ok(stream
         .get_mut()
         .write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n")?)
@@ -114,7 +115,7 @@ fn a_sink_gets_the_events_of_its_namespace_and_no_others() {
             ensure!(reply.starts_with(['2', '3']), "{line}: {reply}");
         }
         let seen = relay.until("the sink has the tenant's event", SHORT_TIMEOUT, || {
-            let seen = bodies.lock().unwrap().clone();
+            let seen = bodies.lock().clone();
             ensure!(seen.contains("bob@hooked.test"), "{seen}");
             Ok(seen)
         })?;

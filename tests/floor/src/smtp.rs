@@ -2,8 +2,9 @@
 //! final dot.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -85,7 +86,7 @@ impl NextHop {
 impl Pool {
     async fn send(&self, content: &[u8]) -> io::Result<()> {
         let _slot = self.slots.acquire().await;
-        let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let idle = || self.idle.lock();
         let kept = idle().pop();
         let mut server = match kept {
             Some(server) => server,

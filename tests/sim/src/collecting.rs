@@ -2,8 +2,9 @@
 //! worker and become durable when the state is flushed.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use replica::collect::{BodyIndex, CollectConfig, Collector, Move, MoveBatch, Step};
 use replica::state::{SegmentLiveData, StoreError};
 use wal::{Location, LogReader, LogWriter, Segments};
@@ -19,7 +20,7 @@ struct Index {
 
 impl Index {
     fn places(&self) -> MutexGuard<'_, BTreeMap<u64, Location>> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+        self.places.lock()
     }
 }
 

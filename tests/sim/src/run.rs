@@ -6,7 +6,8 @@ use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::planted::{Bug, Planted, Search};
 use crate::profile::Profile;
@@ -136,13 +137,11 @@ pub fn run_all(profile: Profile, first: u64, seeds: u64) -> Batch {
                     }
                     match run(seed, profile, Planted::default(), false) {
                         Ok(outcome) => {
-                            let mut outcomes =
-                                outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+                            let mut outcomes = outcomes.lock();
                             outcomes.push(outcome);
                         }
                         Err(error) => {
-                            let mut failures =
-                                failures.lock().unwrap_or_else(PoisonError::into_inner);
+                            let mut failures = failures.lock();
                             failures.insert(seed, error);
                         }
                     }
@@ -153,12 +152,8 @@ pub fn run_all(profile: Profile, first: u64, seeds: u64) -> Batch {
     Batch {
         profile,
         seeds,
-        outcomes: outcomes
-            .into_inner()
-            .unwrap_or_else(PoisonError::into_inner),
-        failures: failures
-            .into_inner()
-            .unwrap_or_else(PoisonError::into_inner),
+        outcomes: outcomes.into_inner(),
+        failures: failures.into_inner(),
     }
 }
 

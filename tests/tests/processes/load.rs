@@ -132,8 +132,8 @@ async fn a_dead_destination_does_not_hold_up_another() {
 /// Nothing else happens in the cluster: only time makes the item due.
 #[tokio::test(flavor = "multi_thread")]
 async fn deferred_mail_of_an_idle_cluster_is_tried_again_when_it_is_due() {
-    let seen = std::sync::Mutex::new(std::collections::BTreeSet::new());
-    let once = move |id| match seen.lock().expect("nobody panics here").insert(id) {
+    let seen = parking_lot::Mutex::new(std::collections::BTreeSet::new());
+    let once = move |id| match seen.lock().insert(id) {
         true => Verdict::Defer,
         false => Verdict::Accept,
     };

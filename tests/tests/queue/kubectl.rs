@@ -3,12 +3,13 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use gateway::{Directory, Relay, Reviewer, Status, User, Verb};
 use harness::queue::{Options, Queue, append, free_address};
+use parking_lot::Mutex;
 use proto::v1::{AdminAction, ItemFilter};
 use rpc::client::Gateway;
 use rpc::pki::CertificateAndKey;
@@ -51,7 +52,7 @@ impl Reviewer for Cluster {
             return Ok(user.username == relay.tenant);
         }
         let bound = user.username.as_deref() == Some("alice") && relay.namespace == "mail";
-        Ok(bound && self.verbs.lock().unwrap().contains(&verb))
+        Ok(bound && self.verbs.lock().contains(&verb))
     }
 }
 
@@ -132,7 +133,7 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
     let items = vec![items[0].item.clone().unwrap()];
     let hold = || admin.act(AdminAction::Hold, items.clone(), "somebody else", "");
     assert_refused(hold().await, "cannot update");
-    cluster.verbs.lock().unwrap().push(Verb::Update);
+    cluster.verbs.lock().push(Verb::Update);
     hold().await?;
     assert_eq!(admin.list(&all, 10).await?.0[0].reason, "held by alice");
 
@@ -142,7 +143,7 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
         reader.expect("the message is held").chunk().await
     };
     assert_refused(read().await, "cannot read-content relayclusters");
-    cluster.verbs.lock().unwrap().push(Verb::ReadContent);
+    cluster.verbs.lock().push(Verb::ReadContent);
     assert_eq!(read().await?.unwrap(), &b"Subject: a\r\n\r\nb\r\n"[..]);
 
     // A user has all rights in the namespace of the same name. The one message is of the tenant
@@ -168,7 +169,7 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
     );
 
     // The client's topology streams are open, and only the gateway can end them.
-    cluster.verbs.lock().unwrap().clear();
+    cluster.verbs.lock().clear();
     let ended = async {
         while !alice
             .view()

@@ -1,12 +1,13 @@
 //! Clients in the same process as their queue node, as in `postroad up`.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use harness::deliver::deliver_all;
 use harness::queue::{Options, Queue, append};
+use parking_lot::Mutex;
 use proto::v1;
 use rpc::Role;
 use rpc::client::{
@@ -28,7 +29,7 @@ impl LocalNode for RecordingNode {
         role: Role,
         to: FrameStream<v1::AppendFrame>,
     ) -> OpenStreamResult<v1::AppendAnswers> {
-        self.opened.lock().unwrap().push("append");
+        self.opened.lock().push("append");
         self.node.append(role, to)
     }
 
@@ -37,7 +38,7 @@ impl LocalNode for RecordingNode {
         role: Role,
         to: FrameStream<v1::LeaseFrame>,
     ) -> OpenStreamResult<v1::LeaseEvents> {
-        self.opened.lock().unwrap().push("lease");
+        self.opened.lock().push("lease");
         self.node.lease(role, to)
     }
 
@@ -46,7 +47,7 @@ impl LocalNode for RecordingNode {
         role: Role,
         to: FrameStream<v1::SettleFrame>,
     ) -> OpenStreamResult<v1::SettleAnswers> {
-        self.opened.lock().unwrap().push("settle");
+        self.opened.lock().push("settle");
         self.node.settle(role, to)
     }
 }
@@ -72,7 +73,7 @@ async fn mail_uses_in_process_streams() {
     send(&queue.in_process_client("edge", &nodes).unwrap()).await;
     let delivery = queue.in_process_client("delivery", &nodes).unwrap();
     deliver_all(&delivery, 4, 1).await.unwrap();
-    let mut opened = watched.opened.lock().unwrap().clone();
+    let mut opened = watched.opened.lock().clone();
     opened.dedup();
     assert_eq!(opened[..3], ["append", "lease", "settle"]);
     let summary = queue.client("admin").unwrap().admin().summary(1).await;

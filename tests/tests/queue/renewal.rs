@@ -4,7 +4,7 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use gateway::{Relay, Reviewer, Status, User, Verb};
 use harness::process::node::program;
 use harness::queue::{Options, Queue, append};
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
@@ -47,7 +48,7 @@ struct ValidToken(Mutex<&'static str>);
 #[gateway::async_trait]
 impl Reviewer for ValidToken {
     async fn authenticate(&self, token: &str) -> Result<Option<User>, Status> {
-        let is_valid = token == *self.0.lock().unwrap();
+        let is_valid = token == *self.0.lock();
         Ok(is_valid.then(|| User {
             username: Some("alice".into()),
             ..User::default()
@@ -142,7 +143,7 @@ async fn the_console_outlives_its_token_and_its_port_forward() -> Result<()> {
     timeout(TIMEOUT, wait_for_mail(address, cookie)).await??;
 
     fs::write(path("token"), "second")?;
-    *valid.0.lock().unwrap() = "second";
+    *valid.0.lock() = "second";
     fs::write(path("port"), second_port.to_string())?;
     first_forward.abort();
     let _ = first_forward.await;

@@ -11,12 +11,13 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use dns::Resolver;
 use message::{AddressDetail, Mailbox, Reply};
+use parking_lot::Mutex;
 use resource::{Catalog, Host, Target};
 use tls_client::{ClientCache, TlsClients};
 use tokio::sync::Semaphore;
@@ -26,7 +27,6 @@ mod answers;
 mod connection;
 mod trust;
 
-use crate::lock;
 use answers::{Answer, AnswerCache, CacheKey, Refused};
 use connection::Connection;
 
@@ -123,7 +123,7 @@ impl CallForward {
     }
 
     fn cached(&self, subject: &CacheKey) -> Option<Answer> {
-        let (answers, now) = (lock(&self.answers), Instant::now());
+        let (answers, now) = (self.answers.lock(), Instant::now());
         let servers = (subject.0.clone(), None);
         answers
             .get(subject, now)
@@ -136,7 +136,9 @@ impl CallForward {
         recipient: &Mailbox,
         context: CheckContext<'_>,
     ) -> Answer {
-        let turn = lock(&self.in_flight)
+        let turn = self
+            .in_flight
+            .lock()
             .entry(subject.clone())
             .or_default()
             .clone();
@@ -146,7 +148,7 @@ impl CallForward {
             None => self.query(subject, recipient, context).await,
         };
         drop(asks);
-        let mut in_flight = lock(&self.in_flight);
+        let mut in_flight = self.in_flight.lock();
         // Only the map and this task hold a reference.
         if Arc::strong_count(&turn) == 2 {
             in_flight.remove(subject);
@@ -203,7 +205,9 @@ impl CallForward {
             Answer::Unanswered => "unanswered",
         };
         metrics::counter!("postroad_recipients_asked_total", "answer" => word).increment(1);
-        lock(&self.answers).put(subject, answer.clone(), Instant::now());
+        self.answers
+            .lock()
+            .put(subject, answer.clone(), Instant::now());
         answer
     }
 
@@ -216,7 +220,7 @@ impl CallForward {
     ) -> Result<(Reply, String), String> {
         let servers = self.servers(targets);
         let _place = servers.permits.acquire().await.map_err(|e| e.to_string())?;
-        let idle = lock(&servers.idle).connections.pop();
+        let idle = servers.idle.lock().connections.pop();
         let idle = idle.filter(|connection| connection.has_current_trust(context.catalog));
         let mut result = None;
         if let Some(mut connection) = idle {
@@ -281,7 +285,7 @@ impl CallForward {
     }
 
     fn servers(&self, targets: &Arc<[Target]>) -> Arc<ServerPool> {
-        let mut all = lock(&self.servers);
+        let mut all = self.servers.lock();
         if all.len() >= SERVERS_MAX {
             all.retain(|_, servers| Arc::strong_count(servers) > 1);
         }
@@ -303,7 +307,7 @@ impl ServerPool {
             return;
         }
         {
-            let mut idle = lock(&self.idle);
+            let mut idle = self.idle.lock();
             idle.connections.push(connection);
             if std::mem::replace(&mut idle.has_reaper, true) {
                 return;
@@ -311,7 +315,7 @@ impl ServerPool {
         }
         loop {
             tokio::time::sleep(IDLE_TIMEOUT).await;
-            let (old, goes_on) = lock(&self.idle).take_expired();
+            let (old, goes_on) = self.idle.lock().take_expired();
             for connection in old {
                 connection.quit().await;
             }

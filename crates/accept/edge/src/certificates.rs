@@ -16,9 +16,10 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::RwLock;
 use rustls::SignatureScheme;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -327,7 +328,7 @@ impl Certificates {
             }
         }
         metrics::gauge!("postroad_certificates_flawed").set(set.flaws.len() as f64);
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(set);
+        *self.current.write() = Arc::new(set);
     }
 
     /// Selects the certificate for a client's SNI `name` and supported signature schemes.
@@ -351,10 +352,7 @@ impl Certificates {
     }
 
     fn set(&self) -> Arc<CertificateSet> {
-        self.current
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.current.read().clone()
     }
 }
 

@@ -19,8 +19,9 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use resource::Catalog;
 use rpc::client::QueueClient;
 use tokio::sync::watch;
@@ -251,10 +252,4 @@ impl Edge {
             self.sessions.wait().await;
         }
     }
-}
-
-/// Locks a mutex, ignoring poisoning. All updates here are single steps, so a panic leaves the data
-/// consistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

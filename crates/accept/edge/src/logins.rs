@@ -2,17 +2,16 @@
 //! milliseconds of CPU.
 
 use std::num::NonZeroUsize;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::hmac;
+use parking_lot::Mutex;
 use policy::{FailedLogins, RecentCache};
 use resource::Account;
 use sasl::{Secret, Verifier};
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
-
-use crate::lock;
 
 /// Maximum verifiers per account: two, during password rotation.
 const VERIFIERS_MAX: usize = 2;
@@ -61,7 +60,7 @@ impl Logins {
     ) -> Result<Option<Verifier>, JoinError> {
         let own = account.map_or(&[][..], |account| account.verifiers.as_slice());
         let tags: Vec<[u8; 32]> = own.iter().map(|one| self.tag(one, &password)).collect();
-        let is_right = |tag: &[u8; 32]| lock(&self.verified).get(*tag, Instant::now()).is_some();
+        let is_right = |tag: &[u8; 32]| self.verified.lock().get(*tag, Instant::now()).is_some();
         if let Some(found) = tags.iter().position(is_right) {
             return Ok(Some(own[found].clone()));
         }
@@ -81,7 +80,9 @@ impl Logins {
         let Some(found) = found?.filter(|found| *found < own.len()) else {
             return Ok(None);
         };
-        lock(&self.verified).get_or_default(tags[found], Instant::now());
+        self.verified
+            .lock()
+            .get_or_default(tags[found], Instant::now());
         Ok(Some(own[found].clone()))
     }
 

@@ -1,9 +1,10 @@
 //! What all SMTP sessions of an edge node share.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use message::{AddressDetail, Domain, Host, Mailbox, RelayMark};
+use parking_lot::Mutex;
 use policy::{HourlyLimits, LoginOffer};
 use resource::{Catalog, ClientAddress, EdgeSettings, ListenerSettings, ProxyNetworks, TlsMode};
 use sasl::Mechanism;

@@ -2,9 +2,8 @@
 //! at its end.
 
 use std::collections::HashSet;
-use std::sync::Mutex;
 
-use crate::lock;
+use parking_lot::Mutex;
 
 /// Names of the currently failing services. They come from the config, so the set stays small.
 #[derive(Debug, Default)]
@@ -13,11 +12,11 @@ pub(crate) struct Outages(Mutex<HashSet<String>>);
 impl Outages {
     /// Records a failure. Returns true if this starts an outage.
     pub fn record_failure(&self, name: &str) -> bool {
-        lock(&self.0).insert(name.to_owned())
+        self.0.lock().insert(name.to_owned())
     }
 
     /// Records a success. Returns true if this ends an outage.
     pub fn record_success(&self, name: &str) -> bool {
-        lock(&self.0).remove(name)
+        self.0.lock().remove(name)
     }
 }

@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use policy::{Quota, Verdict};
 
-use crate::lock;
 use crate::node::Node;
 
 /// A message's hourly quota reservation. Refunded on drop, when the client left or the queue
@@ -22,7 +21,9 @@ impl QuotaReservation {
     /// # Errors
     /// Fails if the sender has reached its hourly limit.
     pub fn new(node: Arc<Node>, quota: Quota, recipients: usize) -> Verdict<QuotaReservation> {
-        lock(&node.hourly).take(&quota, recipients, Instant::now())?;
+        node.hourly
+            .lock()
+            .take(&quota, recipients, Instant::now())?;
         Ok(QuotaReservation {
             node,
             quota,
@@ -40,7 +41,7 @@ impl Drop for QuotaReservation {
     fn drop(&mut self) {
         // Zero means the charge was kept: a message always has a recipient.
         if self.recipients > 0 {
-            lock(&self.node.hourly).refund(&self.quota, self.recipients);
+            self.node.hourly.lock().refund(&self.quota, self.recipients);
         }
     }
 }

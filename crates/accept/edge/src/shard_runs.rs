@@ -2,8 +2,10 @@
 //! and flushes, and one message's settle travels with the next one's append. Each such run picks a
 //! random shard.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Maximum messages per run: one Append frame.
 const RUN_MESSAGES_MAX: u32 = 32;
@@ -28,7 +30,7 @@ impl ShardRuns {
     /// Returns the random bits for a message id, with the last byte, which selects the shard,
     /// replaced by the current run's.
     pub fn join(&self, random: u128, shards: u32, now: Instant) -> u128 {
-        let mut run = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut run = self.0.lock();
         let max_messages = (NEXT_HOP_ITEMS / shards.max(1)).min(RUN_MESSAGES_MAX);
         run.take_if(|run| run.messages >= max_messages || now >= run.until);
         let run = run.get_or_insert(Run {

@@ -1,7 +1,8 @@
 //! Rate limiting for log lines that remote parties can trigger at will.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Allows one log line per interval and counts the suppressed ones.
 #[derive(Debug)]
@@ -32,7 +33,7 @@ impl LogLimiter {
     /// Returns the number of lines suppressed since the last one if a line may be logged now, or
     /// else `None`.
     pub fn try_log(&self, now: Instant) -> Option<u64> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state
             .last
             .is_some_and(|last| now.saturating_duration_since(last) < self.interval)

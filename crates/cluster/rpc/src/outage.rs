@@ -1,8 +1,9 @@
 //! Tracks outages of remote peers, so that each is logged once when it starts and once when it
 //! ends.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Tracks how long a peer has been unreachable.
 #[derive(Debug)]
@@ -33,7 +34,7 @@ impl Outage {
     }
 
     fn lock(&self) -> MutexGuard<'_, OutageState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Records a failed attempt. Returns `true` when the outage should be logged.

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use parking_lot::Mutex;
 use rpc::client::{KeyWatch, RECORDS_SINCE, RecordsClient};
 use rpc::{CallError, QueueClient};
 
@@ -215,7 +215,7 @@ impl Checker {
     }
 
     fn with_mirror<T>(&self, shard: u32, action: impl FnOnce(&mut Mirror) -> T) -> T {
-        let mut mirrors = self.mirrors.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut mirrors = self.mirrors.lock();
         action(mirrors.entry(shard).or_default())
     }
 }

@@ -1,9 +1,10 @@
 //! Caches TLS client configs by the CA bundles that they trust.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use keys::Certificate;
+use parking_lot::Mutex;
 
 use crate::TlsClients;
 
@@ -42,8 +43,7 @@ impl ClientCache {
         if bundles.is_empty() {
             return self.base.clone();
         }
-        let cached = self.by_bundles.lock();
-        let mut cached = cached.unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.by_bundles.lock();
         if let Some(clients) = cached.get(bundles) {
             return clients.clone();
         }

@@ -2,8 +2,8 @@
 //! to this relay, its accepted mail is deferred instead of bounced as a loop.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use resource::Catalog;
 
 use crate::attempt::DeliveryItem;
@@ -30,7 +30,7 @@ impl KnownInboundDomains {
             return;
         }
         // Ignore poisoning: a panic cannot leave the set inconsistent.
-        let mut domains = self.domains.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut domains = self.domains.lock();
         if !domains.contains(domain) && domains.len() < DOMAINS_MAX {
             domains.insert(domain.to_owned());
         }
@@ -38,7 +38,7 @@ impl KnownInboundDomains {
 
     /// Turns a mail loop error into a temporary one if the domain was once configured.
     pub(crate) fn soften_loop_error(&self, domain: &str, no_route: NoRoute) -> NoRoute {
-        let domains = self.domains.lock().unwrap_or_else(PoisonError::into_inner);
+        let domains = self.domains.lock();
         if !no_route.is_loop() || !domains.contains(domain) {
             return no_route;
         }

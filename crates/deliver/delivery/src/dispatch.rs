@@ -3,11 +3,12 @@
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use lease::{ItemId, Pause, StopReason};
+use parking_lot::Mutex;
 use proto::v1;
 
 use crate::attempt::DeliveryItem;
@@ -16,7 +17,6 @@ use crate::configured::LiveConfig;
 use crate::connections::Connections;
 use crate::lifecycle::Lifecycle;
 use crate::lookup::Lookup;
-use crate::mutex::lock;
 use crate::next_hop::{Enqueued, NextHopQueue};
 use crate::next_hops::NextHops;
 use crate::notice::{LeaseNotice, Notices};
@@ -58,7 +58,7 @@ impl Dispatcher {
         if let Some(next_hop) = own.filter(|_| self.sites.latest(domain).is_none()) {
             return self.enqueue_at(work, &next_hop);
         }
-        match lock(&self.looking_up).entry(domain.clone()) {
+        match self.looking_up.lock().entry(domain.clone()) {
             Entry::Occupied(waiting) => return waiting.into_mut().push(work),
             Entry::Vacant(first) => first.insert(vec![work]),
         };
@@ -69,7 +69,7 @@ impl Dispatcher {
 
     async fn look_up(self: Arc<Self>, domain: String) {
         let next_hop = self.resolve_next_hop(&domain).await;
-        let waiting = lock(&self.looking_up).remove(&domain);
+        let waiting = self.looking_up.lock().remove(&domain);
         self.reroute(waiting.unwrap_or_default(), &next_hop);
     }
 

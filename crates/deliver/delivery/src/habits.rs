@@ -2,10 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use crate::mutex::lock;
+use parking_lot::Mutex;
 
 /// Maximum hosts in each of the two sets, at about 50 bytes each. A full set is cleared.
 const HOSTS_MAX: usize = 100_000;
@@ -21,7 +20,7 @@ pub(crate) struct HostCapabilityCache {
 
 impl HostCapabilityCache {
     pub(crate) fn note_tls(&self, host: SocketAddr) {
-        let mut hosts = lock(&self.with_tls);
+        let mut hosts = self.with_tls.lock();
         if hosts.len() >= HOSTS_MAX {
             hosts.clear();
         }
@@ -29,11 +28,11 @@ impl HostCapabilityCache {
     }
 
     pub(crate) fn had_tls(&self, host: SocketAddr) -> bool {
-        lock(&self.with_tls).contains(&host)
+        self.with_tls.lock().contains(&host)
     }
 
     pub(crate) fn note_failed_chunking(&self, host: SocketAddr, now: Instant) {
-        let mut hosts = lock(&self.without_chunking);
+        let mut hosts = self.without_chunking.lock();
         if hosts.len() >= HOSTS_MAX {
             hosts.clear();
         }
@@ -41,7 +40,7 @@ impl HostCapabilityCache {
     }
 
     pub(crate) fn may_chunk(&self, host: SocketAddr, now: Instant) -> bool {
-        let hosts = lock(&self.without_chunking);
+        let hosts = self.without_chunking.lock();
         hosts.get(&host).is_none_or(|until| now >= *until)
     }
 }

@@ -43,7 +43,6 @@ mod lifecycle;
 mod limits;
 mod login;
 mod lookup;
-mod mutex;
 mod next_hop;
 mod next_hops;
 mod node;

@@ -7,9 +7,10 @@ mod rules;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use proto::v1;
 use resource::Catalog;
 use tokio::sync::Notify;
@@ -18,7 +19,6 @@ pub(crate) use flow::{Capacity, Flow, Seat};
 pub(crate) use provider::Provider;
 pub(crate) use rules::{EffectiveLimits, Rules};
 
-use crate::mutex::lock;
 use crate::resolve::RouteKey;
 
 /// Maximum throttle signals queued for the allocator. Further ones pause only this node.
@@ -42,7 +42,7 @@ pub(crate) struct Limits {
 
 impl Limits {
     pub(crate) fn rules(&self) -> Arc<Rules> {
-        lock(&self.rules).clone()
+        self.rules.lock().clone()
     }
 
     pub(crate) fn revision(&self) -> u64 {
@@ -50,7 +50,7 @@ impl Limits {
     }
 
     pub(crate) fn change(&self, change: impl FnOnce(&mut Rules)) {
-        let mut rules = lock(&self.rules);
+        let mut rules = self.rules.lock();
         let changed = Arc::make_mut(&mut rules);
         change(changed);
         changed.revision += 1;
@@ -73,7 +73,7 @@ impl Limits {
     /// Returns the provider that runs a route's hosts.
     pub(crate) fn provider(&self, via: &RouteKey) -> Arc<Provider> {
         let key = provider::key(via);
-        let mut providers = lock(&self.providers);
+        let mut providers = self.providers.lock();
         let new = || Arc::new(Provider::new(key.clone(), via, self.capacity.clone()));
         providers.entry(key.clone()).or_insert_with(new).clone()
     }
@@ -91,7 +91,7 @@ impl Limits {
 
     /// The providers that have metrics of their own.
     pub(crate) fn named_providers(&self) -> Vec<Arc<Provider>> {
-        let providers = lock(&self.providers);
+        let providers = self.providers.lock();
         let named = providers.values().filter(|provider| provider.is_named);
         named.cloned().collect()
     }
@@ -100,7 +100,9 @@ impl Limits {
     pub(crate) fn forget_unused(&self) {
         self.all_providers().prune_flows();
         let is_used = |one: &Arc<Provider>| !one.prune_flows() || Arc::strong_count(one) > 1;
-        lock(&self.providers).retain(|_, provider| is_used(provider));
+        self.providers
+            .lock()
+            .retain(|_, provider| is_used(provider));
     }
 
     /// Records that a provider is throttling. This node pauses immediately, and the others learn of
@@ -110,7 +112,7 @@ impl Limits {
             let until = now + Duration::from_millis(signal.pause_ms.into());
             self.change(|rules| rules.pause_locally(&signal, until));
         }
-        let mut signals = lock(&self.signals);
+        let mut signals = self.signals.lock();
         if signals.len() < SIGNALS_MAX {
             signals.push(signal);
         }
@@ -118,6 +120,6 @@ impl Limits {
     }
 
     pub(crate) fn take_signals(&self) -> Vec<v1::ProviderSignal> {
-        std::mem::take(&mut lock(&self.signals))
+        std::mem::take(&mut self.signals.lock())
     }
 }

@@ -7,9 +7,10 @@
 //! **Invariant:** a connection carries only mail of its own login, for the login is part of the next hop's key.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use resource::{OAuthCredential, SmartHostLogin};
 use sasl::Mechanism;
 use sasl::client::MechanismSelection;
@@ -17,7 +18,6 @@ use tokio::sync::watch;
 
 use crate::clock::now;
 use crate::credentials::{Credential, Credentials};
-use crate::mutex::lock;
 use crate::oauth::{Network, Token, Tokens};
 use crate::route::Hop;
 use crate::tls::{ClientCertificate, NextHopTls};
@@ -258,7 +258,7 @@ impl Logins {
         if let Some(fixed) = hop.login.as_ref().and_then(|login| login.mechanism) {
             return MechanismSelection::Only(fixed);
         }
-        let last = login_key(hop).and_then(|place| lock(&self.mechanisms).get(&place).copied());
+        let last = login_key(hop).and_then(|place| self.mechanisms.lock().get(&place).copied());
         last.map_or(MechanismSelection::Any, MechanismSelection::Prefer)
     }
 
@@ -266,7 +266,7 @@ impl Logins {
     pub(crate) fn record_success(&self, hop: &Hop, mechanism: Option<Mechanism>) {
         self.failures.record_success(hop);
         if let Some((place, mechanism)) = login_key(hop).zip(mechanism) {
-            let mut all = lock(&self.mechanisms);
+            let mut all = self.mechanisms.lock();
             if all.len() >= LOGINS_MAX {
                 all.clear();
             }

@@ -4,11 +4,12 @@
 //! their own, and an open connection starts the next one immediately.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use lease::{Pause, PauseCause};
 use pacing::{FairQueue, Rank, Share};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::attempt::DeliveryItem;
@@ -421,7 +422,7 @@ impl NextHopQueue {
 
     fn state(&self) -> MutexGuard<'_, NextHopState> {
         // Ignore poisoning: updates are plain assignments that cannot panic.
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.terms.revision() != self.limits.revision() {
             state.terms = self
                 .limits

@@ -1,13 +1,14 @@
 //! The registry of a node's next hops, by route.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use crate::clock::now;
 use crate::configured::LiveConfig;
 use crate::limits::Limits;
-use crate::mutex::lock;
 use crate::next_hop::{ActiveNextHops, NextHopQueue};
 use crate::notice::{LeaseNotice, Notices};
 use crate::resolve::RouteKey;
@@ -43,7 +44,7 @@ impl NextHops {
 
     /// Returns the next hop for a route, creating it if needed.
     pub(crate) fn get(&self, via: RouteKey) -> Arc<NextHopQueue> {
-        let mut next_hops = lock(&self.by_route);
+        let mut next_hops = self.by_route.lock();
         if let Some(next_hop) = next_hops.get(&via) {
             return next_hop.clone();
         }
@@ -62,17 +63,17 @@ impl NextHops {
 
     /// Returns the next hop for a route, if it has had mail recently.
     pub(crate) fn get_existing(&self, via: &RouteKey) -> Option<Arc<NextHopQueue>> {
-        lock(&self.by_route).get(via).cloned()
+        self.by_route.lock().get(via).cloned()
     }
 
     /// All next hops that are known.
     pub(crate) fn all(&self) -> Vec<Arc<NextHopQueue>> {
-        lock(&self.by_route).values().cloned().collect()
+        self.by_route.lock().values().cloned().collect()
     }
 
     /// Returns the next hops whose route matches a predicate.
     pub(crate) fn matching(&self, is_chosen: impl Fn(&RouteKey) -> bool) -> Vec<Arc<NextHopQueue>> {
-        let all = lock(&self.by_route);
+        let all = self.by_route.lock();
         let matching = all.iter().filter(|(via, _)| is_chosen(via));
         matching.map(|(_, next_hop)| next_hop.clone()).collect()
     }
@@ -100,7 +101,7 @@ impl NextHops {
     /// Evicts next hops and destinations unused since `since`, along with their learned windows.
     pub(crate) fn forget_unused(&self, since: Instant) {
         let mut destinations = Vec::new();
-        lock(&self.by_route).retain(|_, next_hop| {
+        self.by_route.lock().retain(|_, next_hop| {
             destinations.append(&mut next_hop.forget_unused(since));
             !next_hop.unused_since(since)
         });

@@ -1,10 +1,11 @@
 //! Wires up the components of a delivery node and starts its tasks. Each component holds only its
 //! own dependencies.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
-use std::sync::{Arc, Mutex};
 
 use dns::Resolver;
+use parking_lot::Mutex;
 use rpc::QueueClient;
 use suppression::Checker;
 use tokio::sync::{mpsc, watch};

@@ -3,11 +3,12 @@
 
 use std::ops::DerefMut;
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use futures::FutureExt;
 use lease::outcomes::{self, Admission, SettleFollowUp, Stores};
 use lease::{FENCE_TIMEOUT, ItemId, LeasedItems, Stage, StopReason};
+use parking_lot::{Mutex, MutexGuard};
 use proto::v1;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -15,7 +16,6 @@ use tokio_util::sync::CancellationToken;
 use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::configured::LiveConfig;
 use crate::journal::{Error, Journal, JournalStorage};
-use crate::mutex::lock;
 use crate::notice::{LeaseNotice, Notices};
 use crate::outcome_log;
 use crate::route::Hop;
@@ -36,11 +36,11 @@ impl Stores for &Outcomes {
     type Journal = Journal;
 
     fn leased(&mut self) -> impl DerefMut<Target = LeasedItems> {
-        lock(&self.leased)
+        self.leased.lock()
     }
 
     fn journal(&mut self) -> impl DerefMut<Target = Journal> {
-        lock(&self.journal)
+        self.journal.lock()
     }
 }
 
@@ -66,7 +66,7 @@ impl Outcomes {
 
     /// Locks and returns the leased items.
     pub(crate) fn leased(&self) -> MutexGuard<'_, LeasedItems> {
-        lock(&self.leased)
+        self.leased.lock()
     }
 
     /// Returns whether an item may be attempted. If not, it has been released.

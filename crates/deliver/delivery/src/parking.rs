@@ -1,15 +1,15 @@
 //! Keeps mail in the queue instead of leasing it to this node, while it is paused or its provider
 //! is slow.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lease::{Lane, Pause, PauseCause, StopReason};
+use parking_lot::Mutex;
 
 use crate::attempt::DeliveryItem;
 use crate::clock::now;
 use crate::limits::{Flow, Limits, Provider};
-use crate::mutex::lock;
 use crate::next_hop::{NextHopQueue, Surplus};
 use crate::notice::{LeaseNotice, Notices};
 use crate::outcomes::Outcomes;
@@ -98,7 +98,7 @@ impl Parking {
             class: flow.class.clone(),
         };
         // Hold the lock so that parks and wakes of the lane reach the queue in order.
-        let mut parked = lock(&self.parked);
+        let mut parked = self.parked.lock();
         if flow.park(&lane) {
             parked.push((flow, provider));
         }
@@ -115,7 +115,7 @@ impl Parking {
     /// Wakes lanes of the flows that have room and are not paused.
     pub(crate) fn wake_lanes(&self, now: Instant) {
         let rules = self.limits.rules();
-        lock(&self.parked).retain(|(flow, provider)| {
+        self.parked.lock().retain(|(flow, provider)| {
             let may = |destination: &str| {
                 let mail = (destination, &*flow.tenant, &*flow.class);
                 rules.blocking_pause(provider, mail, now).is_none()
@@ -130,7 +130,7 @@ impl Parking {
 
     /// Wakes the lanes whose route has changed.
     pub(crate) fn wake_rerouted(&self, is_moved: impl Fn(&Lane) -> bool) {
-        lock(&self.parked).retain(|(flow, provider)| {
+        self.parked.lock().retain(|(flow, provider)| {
             self.wake(provider, flow.wake_matching(&is_moved));
             flow.has_parked()
         });

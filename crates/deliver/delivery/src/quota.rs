@@ -2,17 +2,17 @@
 //! ([`proto`]). This node reserves recipients in batches, so that most messages need no request.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use lease::{Pause, PauseCause};
+use parking_lot::Mutex;
 use proto::v1::{ReserveRecipientsRequest, ReserveRecipientsResponse};
 use resource::SmartHost;
 use resource::document::sha256;
 use rpc::QueueClient;
 
 use crate::clock::now;
-use crate::mutex::lock;
 
 /// A node reserves one in this many of the daily quota at once. At most thirty batches expire per
 /// day, 1.5% of the limit. Small quotas are counted exactly.
@@ -116,21 +116,21 @@ impl Quotas {
                 "mail waits for a smart host: the queue cannot count its recipients"
             );
         }
-        let mut accounts = lock(&self.accounts);
+        let mut accounts = self.accounts.lock();
         let account = accounts.entry(quota.clone()).or_default();
         apply_reservation(account, quota.recipients, answer, now(), unix_ms());
         taken + account.take(wanted, now())
     }
 
     fn take_reserved(&self, quota: &Quota, wanted: u32) -> u32 {
-        let mut accounts = lock(&self.accounts);
+        let mut accounts = self.accounts.lock();
         let account = accounts.get_mut(quota);
         account.map_or(0, |account| account.take(wanted, now()))
     }
 
     /// Returns recipients that the host did not accept to the quota.
     pub(crate) fn refund(&self, quota: &Quota, recipients: u32) {
-        if let Some(account) = lock(&self.accounts).get_mut(quota) {
+        if let Some(account) = self.accounts.lock().get_mut(quota) {
             account.left = account.left.saturating_add(recipients);
             if recipients > 0 {
                 account.exhausted = None;
@@ -140,7 +140,7 @@ impl Quotas {
 
     /// Returns the remaining backoff if the quota is exhausted or unavailable.
     pub(crate) fn closed(&self, quota: &Quota) -> Option<Pause> {
-        let accounts = lock(&self.accounts);
+        let accounts = self.accounts.lock();
         let (until, why) = accounts.get(quota)?.exhausted.as_ref()?;
         let time = until.checked_duration_since(now())?;
         (!time.is_zero()).then(|| Pause {

@@ -1,15 +1,15 @@
 //! The DKIM signature that the items of one message share; `dkim/` computes it.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use lease::sharing::{RewrittenFields, SignatureForms};
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use crate::form::MessageForm;
 use crate::header_edit::HeaderEdit;
-use crate::mutex::lock;
 
 /// The result of signing a message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -35,7 +35,7 @@ impl Signature {
         edit: &HeaderEdit,
         rewritten: &RewrittenFields,
     ) -> Arc<OnceCell<SigningResult>> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         all.entry(edit.clone())
             .or_default()
             .slot_excluding(rewritten)

@@ -3,14 +3,13 @@
 
 use std::collections::HashMap;
 use std::hash::{Hash, Hasher};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dns::MxHost;
+use parking_lot::Mutex;
 use resource::pacing::Pacing;
 use tls_policy::TlsRequirement;
-
-use crate::mutex::lock;
 
 /// How long a destination's site is used without consulting the resolver, which has the real cache.
 const CACHE_TTL: Duration = Duration::from_secs(10);
@@ -83,21 +82,21 @@ pub(crate) struct SiteCache(Mutex<HashMap<Arc<str>, CachedSite>>);
 impl SiteCache {
     /// Returns a destination's cached site, if it is fresh enough to skip the lookup.
     pub(crate) fn fresh(&self, destination: &str, now: Instant) -> Option<Arc<Site>> {
-        let all = lock(&self.0);
+        let all = self.0.lock();
         let found = all.get(destination)?;
         (found.is_trusted && now < found.at + CACHE_TTL).then(|| found.site.clone())
     }
 
     /// Forces a new lookup for a destination and returns its cached site.
     pub(crate) fn invalidate(&self, destination: &str) -> Option<Arc<Site>> {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         let found = all.get_mut(destination)?;
         found.is_trusted = false;
         Some(found.site.clone())
     }
 
     pub(crate) fn remember(&self, destination: &str, site: Arc<Site>, now: Instant) {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         if all.len() < DESTINATIONS_MAX || all.contains_key(destination) {
             let found = CachedSite {
                 site,
@@ -111,7 +110,7 @@ impl SiteCache {
 
     /// Returns the site found by a destination's last lookup.
     pub(crate) fn latest(&self, destination: &str) -> Option<Arc<Site>> {
-        let all = lock(&self.0);
+        let all = self.0.lock();
         let found = all.get(destination).filter(|found| !found.is_gone);
         found.map(|found| found.site.clone())
     }
@@ -119,7 +118,7 @@ impl SiteCache {
     /// Returns the destination's latest site, if it differs from `routed` and either has TLS
     /// requirements.
     pub(crate) fn superseding(&self, destination: &str, routed: &Site) -> Option<Arc<Site>> {
-        let all = lock(&self.0);
+        let all = self.0.lock();
         let latest = &all.get(destination)?.site;
         let has_demands = !latest.demands.is_empty() || !routed.demands.is_empty();
         (has_demands && !std::ptr::eq(&**latest, routed) && **latest != *routed)
@@ -128,14 +127,14 @@ impl SiteCache {
 
     /// Records that a destination currently has no MX hosts.
     pub(crate) fn mark_no_hosts(&self, destination: &str) {
-        if let Some(found) = lock(&self.0).get_mut(destination) {
+        if let Some(found) = self.0.lock().get_mut(destination) {
             (found.is_trusted, found.is_gone) = (false, true);
         }
     }
 
     /// Returns the destinations whose site matches a predicate.
     pub(crate) fn destinations(&self, is_chosen: impl Fn(&Site) -> bool) -> Vec<Arc<str>> {
-        let all = lock(&self.0);
+        let all = self.0.lock();
         let chosen = all
             .iter()
             .filter(|(_, found)| !found.is_gone && is_chosen(&found.site));
@@ -143,7 +142,7 @@ impl SiteCache {
     }
 
     pub(crate) fn forget_unused(&self, since: Instant) {
-        lock(&self.0).retain(|_, found| found.at >= since);
+        self.0.lock().retain(|_, found| found.at >= since);
     }
 }
 

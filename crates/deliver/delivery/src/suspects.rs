@@ -6,14 +6,14 @@
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::Poll;
 use std::{fs, io};
 
 use message::Ulid;
+use parking_lot::Mutex;
 
 use crate::attempt::DeliveryItem;
-use crate::mutex::lock;
 
 const MARKER_FILE: &str = "suspect";
 /// From this many lost attempts on, a suspect is also watched during its SMTP transaction. That
@@ -138,7 +138,7 @@ impl Suspects {
     }
 
     fn update(&self, change: impl FnOnce(&mut Activity)) {
-        let mut activity = lock(&self.activity);
+        let mut activity = self.activity.lock();
         let before = activity.blamed();
         change(&mut activity);
         let after = activity.blamed();

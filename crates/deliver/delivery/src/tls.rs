@@ -12,9 +12,10 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use resource::TlsPolicy;
 use resource::seal::CertificateBody;
 use rustls_pki_types::ServerName;
@@ -194,10 +195,7 @@ impl NextHopTls {
     fn warn_rate_limited(&self, hop: &Hop, reason: &str, what: &str) {
         let now = crate::clock::now();
         // Ignore poisoning: no update can panic halfway.
-        let mut last_logged = self
-            .last_logged
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last_logged = self.last_logged.lock();
         let lately = |at: &Instant| now.saturating_duration_since(*at) < HOST_LOG_INTERVAL;
         if last_logged.get(&hop.address).is_some_and(lately) {
             return;

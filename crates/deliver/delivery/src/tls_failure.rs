@@ -2,8 +2,8 @@
 
 use std::collections::HashSet;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use rustls::{AlertDescription, CertificateError, Error};
 use tls_client::CertificateRejection;
 
@@ -89,7 +89,7 @@ impl HandshakeFailure {
 /// Counts a host that supports only incompatible TLS versions or ciphers.
 pub(crate) fn count_unsupported(host: &str) {
     static NAMED: Mutex<Option<HashSet<String>>> = Mutex::new(None);
-    let mut named = NAMED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut named = NAMED.lock();
     let named = named.get_or_insert_default();
     let host = match named.contains(host) || named.len() < HOSTS_NAMED_MAX {
         true => host.to_owned(),

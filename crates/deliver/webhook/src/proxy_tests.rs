@@ -1,9 +1,10 @@
 //! Webhooks through a scripted proxy on loopback, which connects to nothing.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use delivery::http::Proxies;
 use dns::{Resolver, Scripted};
+use parking_lot::Mutex;
 use resource::{Sink, SinkSecrets};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
@@ -21,7 +22,7 @@ async fn post(url: &str, in_cluster_namespace: bool, response: &'static str) -> 
         let (socket, _) = listener.accept().await.unwrap();
         let (mut socket, mut request) = (BufReader::new(socket), String::new());
         while socket.read_line(&mut request).await.unwrap() > 2 {}
-        *seen.lock().unwrap() = request;
+        *seen.lock() = request;
         socket.write_all(response.as_bytes()).await.unwrap();
     });
     let settings = Settings {
@@ -40,7 +41,7 @@ async fn post(url: &str, in_cluster_namespace: bool, response: &'static str) -> 
     let proxies = Proxies::from_variables(|name| (name == "ALL_PROXY").then(|| proxy.clone()));
     let endpoint = Endpoint::new("a/b".into(), settings, 0, resolver, proxies, None);
     let outcome = endpoint.post("id", bytes::Bytes::new()).await;
-    let received = received.lock().unwrap().clone();
+    let received = received.lock().clone();
     (outcome, received)
 }
 

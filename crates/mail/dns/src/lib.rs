@@ -31,7 +31,9 @@ mod system;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
+
+use parking_lot::RwLock;
 
 pub use address::parse_server;
 pub use answer::{AddressAnswer, MxAnswer, MxHost, interleave, order_by_preference};
@@ -70,7 +72,7 @@ impl Source {
 }
 
 fn current_network(network: &RwLock<Arc<network::Network>>) -> Arc<network::Network> {
-    let network = network.read().unwrap_or_else(PoisonError::into_inner);
+    let network = network.read();
     network.clone()
 }
 
@@ -127,7 +129,7 @@ impl Resolver {
                 network::Network::with_name_servers(system, servers, true, Some(Arc::new(local)))
             }
         };
-        *network.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+        *network.write() = Arc::new(new);
     }
 
     /// Creates a resolver that answers from a script, without network access. Pass an `Arc` to

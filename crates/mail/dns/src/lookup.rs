@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hickory_resolver::ResponseCache;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::op::{DnsResponse, Message, Query, ResponseCode};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::records::Dnssec;
 use crate::servers::{Failure, FailureKind, Servers};
@@ -168,9 +169,7 @@ impl Lookup {
 
     fn ipv6_backoffs(&self) -> MutexGuard<'_, HashMap<Name, Instant>> {
         // Poisoning is harmless: a panic cannot leave the map inconsistent.
-        self.without_ipv6
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.without_ipv6.lock()
     }
 
     fn is_in_ipv6_backoff(&self, name: &Name) -> bool {

@@ -2,12 +2,13 @@
 //! answer types.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_resolver::config::ResolverOpts;
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 use hickory_resolver::{ResponseCache, TtlConfig};
+use parking_lot::RwLock;
 
 use crate::lookup::{Lookup, LookupMiss};
 use crate::servers::{ATTEMPTS, FailureKind, Servers, TIMEOUT};
@@ -79,7 +80,7 @@ impl Network {
     pub(crate) fn lookup(&self) -> Arc<Lookup> {
         let settings = self.system.settings();
         {
-            let now = self.current.read().unwrap_or_else(PoisonError::into_inner);
+            let now = self.current.read();
             if !self.follows_system || Arc::ptr_eq(&now.0, &settings) {
                 return now.1.clone();
             }
@@ -87,7 +88,7 @@ impl Network {
         // Start with an empty cache, because another network may give different answers.
         let lookup = Arc::new(lookup_from_settings(&settings, self.cached));
         tracing::info!(servers = %lookup.servers, "the system's resolver settings changed");
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = (settings, lookup.clone());
+        *self.current.write() = (settings, lookup.clone());
         lookup
     }
 

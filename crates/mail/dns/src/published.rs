@@ -5,11 +5,11 @@
 //! library's cache drops.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hickory_resolver::proto::op::{Message, Query};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::lookup::{ALIASES_MAX, Lookup, LookupMiss, ResponseContent, interpret_response};
 use crate::network::{NEGATIVE_TTL_MAX, NEGATIVE_TTL_MIN, POSITIVE_TTL_MAX, POSITIVE_TTL_MIN};
@@ -37,7 +37,7 @@ struct Generations {
 impl Cache {
     fn lock(&self) -> MutexGuard<'_, Generations> {
         // Poisoning is harmless: a panic cannot leave the maps inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn get(&self, key: &Key, now: Instant) -> Option<Resolved> {

@@ -3,7 +3,8 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use crate::lookup::ALIASES_MAX;
 use crate::records::{RecordValue, Type, reverse_name};
@@ -179,11 +180,9 @@ impl Scripted {
         }
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, ScriptState> {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, ScriptState> {
         // Poisoning is harmless: a panic cannot leave the maps inconsistent.
-        self.state
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

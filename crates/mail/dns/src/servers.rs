@@ -6,11 +6,11 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hickory_resolver::proto::op::{Message, Query, ResponseCode};
 use hickory_resolver::proto::rr::RecordType;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::address::DNS_PORT;
 use crate::exchange::Question;
@@ -262,7 +262,7 @@ struct ServerError {
 impl Server {
     fn state(&self) -> MutexGuard<'_, ServerHealth> {
         // Poisoning is harmless: a panic cannot leave the timestamps inconsistent.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     async fn ask(&self, question: &Question, limit: Duration) -> Result<Message, ServerError> {

@@ -6,8 +6,10 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::address::DNS_PORT;
 use crate::resolv_conf::{Hosts, ResolvConf};
@@ -61,7 +63,7 @@ impl SystemSettings {
     /// Returns the current settings. The `Arc` stays the same until the files change.
     pub(crate) fn settings(&self) -> Arc<Settings> {
         // Poisoning is harmless: the settings are replaced as a whole.
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.last_check.elapsed() >= RELOAD_CHECK_INTERVAL {
             state.last_check = Instant::now();
             let stamps = [self.resolv_conf.as_path(), &self.hosts].map(stamp);
@@ -133,7 +135,7 @@ mod tests {
             let long_ago = Instant::now()
                 .checked_sub(RELOAD_CHECK_INTERVAL)
                 .expect("the machine runs for longer");
-            system.state.lock().expect("nobody panicked").last_check = long_ago;
+            system.state.lock().last_check = long_ago;
             system.settings()
         };
         let first = look();

@@ -1,9 +1,9 @@
 //! Keeps auto-refreshing pages from repeating expensive queries too often.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::http::HeaderMap;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A query is repeated after this multiple of its duration. Ten consoles then run it 2 % of the
@@ -47,12 +47,12 @@ impl<T: Clone> Cached<T> {
         // A failure clears the cache, so that the next refresh cannot hide a rejection or an
         // outage.
         let last = answer.as_ref().ok().map(|it| (it.clone(), expires));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = last;
+        *self.0.lock() = last;
         answer
     }
 
     fn unexpired(&self) -> Option<T> {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.0.lock();
         let (answer, expires) = last.as_ref()?;
         (Instant::now() < *expires).then(|| answer.clone())
     }
@@ -74,7 +74,7 @@ mod tests {
         let refused = cached(Instant::now() + Duration::from_secs(3_600));
         assert_eq!(refused.get(false, ready(Err(()))).await, Err(()));
         assert_eq!(refused.get(true, answer(2)).await, Ok(2));
-        assert_eq!(fresh.0.lock().unwrap().map(|(last, _)| last), Some(2));
+        assert_eq!(fresh.0.lock().map(|(last, _)| last), Some(2));
         assert_eq!(cached(Instant::now()).get(true, answer(2)).await, Ok(2));
         assert_eq!(interval(Duration::from_millis(100)).as_secs(), 50);
         assert_eq!(interval(Duration::from_secs(4)), INTERVAL_MAX);

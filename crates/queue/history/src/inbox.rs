@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use events::{Event, Kind};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::format::export::Import;
 use crate::format::row::Row;
@@ -67,7 +68,7 @@ impl Batch {
 
 impl Inbox {
     fn state(&self) -> MutexGuard<'_, InboxState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub fn append(&self, shard: u32, entries: RangeInclusive<u64>, events: &[Event]) {
@@ -131,14 +132,11 @@ impl Inbox {
 
     /// Waits for work. The batch is empty after the timeout.
     pub fn take(&self, timeout: Duration) -> Batch {
-        let waited = self
-            .wake
-            .wait_timeout_while(self.state(), timeout, |state| state.batch.is_empty());
-        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        let waited = self
-            .wake
-            .wait_timeout_while(state, LINGER, |state| state.batch.jobs.is_empty());
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state();
+        self.wake
+            .wait_while_for(&mut state, |state| state.batch.is_empty(), timeout);
+        self.wake
+            .wait_while_for(&mut state, |state| state.batch.jobs.is_empty(), LINGER);
         state.busy = true;
         std::mem::take(&mut state.batch)
     }

@@ -1,7 +1,9 @@
 //! The state that callers and the store's thread share. No lock is held while the disk is used.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::format::rollup::{DAY_MS, HOUR_MS};
 use crate::inbox::Inbox;
@@ -9,11 +11,6 @@ use crate::shard::{Shard, now_ms};
 use crate::types::{Retention, Statistics};
 
 type Listener = Box<dyn Fn(u32) + Send>;
-
-/// Ignores poisoning, because a panic in the history must not reach the threads that carry mail.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 #[derive(Default)]
 pub struct Shared {
@@ -30,18 +27,19 @@ pub struct Shared {
 
 impl Shared {
     pub fn shard(&self, number: u32) -> Arc<Shard> {
-        lock(&self.shards)
+        self.shards
+            .lock()
             .get(&number)
             .cloned()
             .unwrap_or_else(|| Arc::new(Shard::new(number)))
     }
 
     pub fn all(&self) -> Vec<Arc<Shard>> {
-        lock(&self.shards).values().cloned().collect()
+        self.shards.lock().values().cloned().collect()
     }
 
     pub fn update(&self, number: u32, change: impl FnOnce(&mut Shard)) {
-        let mut shards = lock(&self.shards);
+        let mut shards = self.shards.lock();
         change(Arc::make_mut(
             shards
                 .entry(number)
@@ -52,13 +50,13 @@ impl Shared {
     /// The full hour before which events have expired. Searches and reports skip them even while
     /// their segment exists.
     pub fn cutoff_ms(&self) -> u64 {
-        let kept_ms = u64::from(lock(&self.retention).days) * DAY_MS;
-        let time_ms = lock(&self.retention_time_ms).unwrap_or_else(now_ms);
+        let kept_ms = u64::from(self.retention.lock().days) * DAY_MS;
+        let time_ms = self.retention_time_ms.lock().unwrap_or_else(now_ms);
         time_ms.saturating_sub(kept_ms) / HOUR_MS * HOUR_MS
     }
 
     pub fn statistics(&self) -> Statistics {
-        let counters = *lock(&self.counters);
+        let counters = *self.counters.lock();
         let shards = self.all();
         let spans = || {
             shards

@@ -12,7 +12,7 @@ use events::{Dimension, DomainPartition, Event, EventId, Filter, ReportQuery, Ta
 use crate::inbox::Job;
 use crate::query::{self, QueryError};
 use crate::shard::Shard;
-use crate::shared::{Shared, lock};
+use crate::shared::Shared;
 use crate::types::{Error, Export, Page, REPORT_ROWS_MAX, Retention, Statistics};
 use crate::writer::Writer;
 
@@ -77,7 +77,7 @@ impl Store {
 
     /// Sets the limits, without waiting for them to take effect.
     pub fn set_retention(&self, retention: Retention) {
-        if std::mem::replace(&mut *lock(&self.shared.retention), retention) != retention {
+        if std::mem::replace(&mut *self.shared.retention.lock(), retention) != retention {
             self.shared.inbox.submit(Job::Maintain);
         }
     }
@@ -85,7 +85,7 @@ impl Store {
     /// Makes retention go by this time instead of the wall clock, which may jump. The caller keeps
     /// it up to date.
     pub fn set_retention_time(&self, time_ms: u64) {
-        *lock(&self.shared.retention_time_ms) = Some(time_ms);
+        *self.shared.retention_time_ms.lock() = Some(time_ms);
     }
 
     /// Records that the log continues after `index`, as it does after a snapshot. Missing entries
@@ -102,12 +102,12 @@ impl Store {
     /// Registers `listener` to be called with the shard number whenever new events or a new gap can
     /// be read. It runs on the store's thread, so it must neither block nor own a `Store`.
     pub fn on_events(&self, listener: impl Fn(u32) + Send + 'static) {
-        lock(&self.shared.listeners).push(Box::new(listener));
+        self.shared.listeners.lock().push(Box::new(listener));
     }
 
     /// The shards that have a history here.
     pub fn shards(&self) -> Vec<u32> {
-        lock(&self.shared.shards).keys().copied().collect()
+        self.shared.shards.lock().keys().copied().collect()
     }
 
     /// The last entry that the store's thread has processed; 0 if there is none.

@@ -5,8 +5,9 @@
 //! Watchers then receive every change, and are redirected when it closes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use proto::v1;
 use queue::config::{Audience, Change, Configuration, Cursor};
 use rpc::Role;
@@ -91,14 +92,13 @@ impl ConfigBroadcaster {
     /// Reads the documents.
     pub fn read<T>(&self, read: impl FnOnce(&Configuration) -> T) -> T {
         let documents = self.inner.documents.read();
-        read(&documents.unwrap_or_else(PoisonError::into_inner))
+        read(&documents)
     }
 
     /// Modifies the documents and notifies watchers.
     pub fn write<T>(&self, write: impl FnOnce(&mut Configuration) -> T) -> T {
         let (done, revision) = {
-            let documents = self.inner.documents.write();
-            let mut documents = documents.unwrap_or_else(PoisonError::into_inner);
+            let mut documents = self.inner.documents.write();
             let done = write(&mut documents);
             (done, documents.revision())
         };
@@ -128,10 +128,7 @@ impl ConfigBroadcaster {
     }
 
     fn nodes(&self) -> MutexGuard<'_, BTreeMap<(&'static str, String), Watcher>> {
-        self.inner
-            .nodes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.inner.nodes.lock()
     }
 
     /// How many edge nodes watch.

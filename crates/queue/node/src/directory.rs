@@ -2,10 +2,11 @@
 //! Read on every redirect, and written by the Raft thread and the transport.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 use proto::v1;
 use tokio::sync::watch;
 
@@ -388,17 +389,11 @@ impl Directory {
     }
 
     fn read<T>(&self, f: impl FnOnce(&Inner) -> T) -> T {
-        f(&self
-            .inner
-            .read()
-            .unwrap_or_else(std::sync::PoisonError::into_inner))
+        f(&self.inner.read())
     }
 
     fn write<T>(&self, f: impl FnOnce(&mut Inner) -> T) -> T {
-        f(&mut self
-            .inner
-            .write()
-            .unwrap_or_else(std::sync::PoisonError::into_inner))
+        f(&mut self.inner.write())
     }
 }
 

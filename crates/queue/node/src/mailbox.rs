@@ -7,8 +7,10 @@
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// Maximum events per round. They share one write and one set of messages, and this bounds a
 /// sender's delay.
@@ -116,15 +118,14 @@ impl<E> Mailbox<E> {
             }
             let pause = inbox.due.saturating_duration_since(Instant::now());
             inbox.awaited = inbox.worker.is_none();
-            inbox = if inbox.awaited {
-                changed.wait(inbox).unwrap_or_else(PoisonError::into_inner)
+            if inbox.awaited {
+                changed.wait(&mut inbox);
             } else if inbox.events.is_empty() && !pause.is_zero() {
-                let woken = changed.wait_timeout(inbox, pause);
-                woken.unwrap_or_else(PoisonError::into_inner).0
+                changed.wait_for(&mut inbox, pause);
             } else {
                 self.round(inbox);
-                self.lock()
-            };
+                inbox = self.lock();
+            }
         }
     }
 
@@ -151,7 +152,7 @@ impl<E> Mailbox<E> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inbox<E>> {
-        self.0.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.inbox.lock()
     }
 }
 

@@ -5,10 +5,11 @@
 //! Delivery is best effort, because Raft retransmits. A full queue drops messages.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 use proto::v1;
 use queue::control::node_of;
 use raft::eraftpb::Message;
@@ -88,7 +89,7 @@ impl Peers {
 
     /// Returns the route to a node, for opening a separate connection.
     pub fn route(&self, node: u64) -> Option<Route> {
-        let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
+        let links = self.links.read();
         links.get(&node).map(|link| link.route.clone())
     }
 
@@ -96,7 +97,7 @@ impl Peers {
     /// closes those to nodes that are not named or that moved. They connect, and reconnect, by
     /// themselves. To be called inside a tokio runtime.
     pub fn update(&self, others: &BTreeMap<u64, String>) {
-        let mut links = self.links.write().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.write();
         links.retain(|node, link| others.get(node) == Some(&link.address));
         for (node, address) in others {
             if *node == self.own.node || links.contains_key(node) {
@@ -132,7 +133,7 @@ impl Peers {
     /// Sends messages of groups, each to the node of its `to`. What has no room is dropped.
     pub fn send(&self, messages: impl Iterator<Item = (u32, Message)>) {
         use std::sync::atomic::Ordering;
-        let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
+        let links = self.links.read();
         for (group, message) in messages {
             let Some(link) = links.get(&node_of(message.to)) else {
                 continue;

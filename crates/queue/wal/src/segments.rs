@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::SyncSender;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::record::collected_name;
 use super::spare::Spares;
@@ -284,7 +286,7 @@ impl Shared {
     pub fn lock(&self) -> MutexGuard<'_, SegmentTable> {
         // The table is changed by assignments that cannot stop half way, so a panic elsewhere
         // leaves it usable.
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock()
     }
 
     /// Wakes the thread that prepares spares.

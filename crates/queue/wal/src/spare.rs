@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use super::DiskFile;
@@ -109,10 +109,11 @@ impl Shared {
         }
         if table.spares.ready.is_empty() && table.spares.filling {
             table.spares.writer_waiting = true;
-            let wait = self
-                .spare_returned
-                .wait_timeout_while(table, RETURN_WAIT, |table| table.spares.filling);
-            table = wait.unwrap_or_else(PoisonError::into_inner).0;
+            self.spare_returned.wait_while_for(
+                &mut table,
+                |table| table.spares.filling,
+                RETURN_WAIT,
+            );
         }
         let spare = table.spares.take();
         drop(table);

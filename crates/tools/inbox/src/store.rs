@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::error::Error;
@@ -114,7 +115,7 @@ impl Inbox {
 
     /// All messages, newest first.
     pub(crate) fn entries(&self) -> Vec<Entry> {
-        lock(&self.0.index).values().rev().cloned().collect()
+        self.0.index.lock().values().rev().cloned().collect()
     }
 
     /// The matching messages, newest first. If there are none, waits up to `wait` for one.
@@ -148,7 +149,7 @@ impl Inbox {
     }
 
     pub(crate) async fn load(&self, id: &str) -> Result<LoadedMessage, Error> {
-        let entry = lock(&self.0.index).get(id).cloned();
+        let entry = self.0.index.lock().get(id).cloned();
         let summary = entry.ok_or(Error::NoMessage)?.summary;
         let read = move |store: &Store| -> io::Result<LoadedMessage> {
             let mut file = BufReader::new(File::open(store.path(&summary.id, "message"))?);
@@ -173,7 +174,7 @@ impl Inbox {
     /// Deletes the messages. Unknown ids are ignored.
     pub(crate) async fn delete(&self, ids: Vec<String>) -> io::Result<()> {
         self.blocking(move |store| {
-            let _writer = lock(&store.last_id);
+            let _writer = store.last_id.lock();
             ids.iter().try_for_each(|id| store.remove(id))
         })
         .await
@@ -182,7 +183,7 @@ impl Inbox {
     /// Marks the messages as read or unread. Unknown ids are ignored.
     pub(crate) async fn set_read(&self, ids: Vec<String>, is_read: bool) -> io::Result<()> {
         self.blocking(move |store| {
-            let _writer = lock(&store.last_id);
+            let _writer = store.last_id.lock();
             ids.iter().try_for_each(|id| store.set_read(id, is_read))
         })
         .await
@@ -213,7 +214,7 @@ impl Store {
     }
 
     fn add(&self, mut summary: Summary, content: &[u8]) -> io::Result<Summary> {
-        let mut last_id = lock(&self.last_id);
+        let mut last_id = self.last_id.lock();
         summary.created_ms = now_ms();
         // Ids follow the clock, so that they also grow across a restart with an empty inbox.
         *last_id = last_id.saturating_add(1).max(summary.created_ms << 16);
@@ -235,7 +236,7 @@ impl Store {
             summary: Arc::new(summary.clone()),
             is_read: false,
         };
-        lock(&self.index).insert(summary.id.clone(), entry);
+        self.index.lock().insert(summary.id.clone(), entry);
         // An error here would make the relay deliver the stored message again.
         if let Err(error) = self.evict() {
             tracing::warn!(%error, "cannot remove old messages from the inbox");
@@ -248,7 +249,7 @@ impl Store {
     fn evict(&self) -> io::Result<()> {
         let mut bytes = 0;
         let mut excess = Vec::new();
-        for (newer, (id, entry)) in lock(&self.index).iter().rev().enumerate() {
+        for (newer, (id, entry)) in self.index.lock().iter().rev().enumerate() {
             bytes += entry.summary.bytes;
             if newer > 0 && (newer >= self.messages_max || bytes > self.bytes_max) {
                 excess.push(id.clone());
@@ -260,14 +261,14 @@ impl Store {
     /// Returns whether `id` is in the index. Ids come from requests, so only indexed ones may be
     /// used in paths.
     fn contains(&self, id: &str) -> bool {
-        lock(&self.index).contains_key(id)
+        self.index.lock().contains_key(id)
     }
 
     fn remove(&self, id: &str) -> io::Result<()> {
         if self.contains(id) {
             remove_if_present(&self.path(id, "read"))?;
             remove_if_present(&self.path(id, "message"))?;
-            lock(&self.index).remove(id);
+            self.index.lock().remove(id);
         }
         Ok(())
     }
@@ -281,7 +282,7 @@ impl Store {
         } else {
             remove_if_present(&self.path(id, "read"))?;
         }
-        if let Some(entry) = lock(&self.index).get_mut(id) {
+        if let Some(entry) = self.index.lock().get_mut(id) {
             entry.is_read = is_read;
         }
         self.changed.send_replace(());
@@ -300,10 +301,6 @@ pub(crate) fn now_ms() -> u64 {
     SystemTime::UNIX_EPOCH
         .elapsed()
         .map_or(0, |since| since.as_millis() as u64)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn read_summary(path: &Path) -> io::Result<Summary> {

@@ -12,11 +12,12 @@ mod record;
 mod session;
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use free_port::free_port;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpSocket;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -120,7 +121,7 @@ pub struct Provider {
 
 impl Provider {
     fn lock(&self) -> MutexGuard<'_, ProviderState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Calls a closure with the activity record. All providers are blocked meanwhile.

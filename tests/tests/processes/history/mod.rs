@@ -4,7 +4,7 @@
 mod peers;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
@@ -13,6 +13,7 @@ use events::{Detail, Event, EventId, Filter, Ledger};
 use harness::process::{Cluster, Spec, size};
 use harness::queue::wall_ms;
 use message::Ulid;
+use parking_lot::Mutex;
 use proto::v1::{AdminAction, ItemFilter, ItemSummary};
 use rpc::QueueClient;
 use rpc::client::HISTORY_EVENTS_MAX;
@@ -110,12 +111,12 @@ async fn start(cluster: &mut Cluster, prefix: &str, routes: &str, policy: &str) 
 
 async fn acknowledged(sent: &Mutex<SenderStats>, count: usize) -> Result<()> {
     let began = Instant::now();
-    while sent.lock().unwrap().acknowledged.len() < count {
+    while sent.lock().acknowledged.len() < count {
         let in_time = began.elapsed() < wait_timeout();
         ensure!(
             in_time,
             "fewer than {count} messages got 250: {}",
-            sent.lock().unwrap().last_error
+            sent.lock().last_error
         );
         sleep(Duration::from_millis(5)).await;
     }
@@ -142,7 +143,7 @@ async fn retry_until_idle(admin: &QueueClient, received: &Mutex<ReceiverStats>) 
             .item
             .as_ref()
             .and_then(|item| proto::ulid(&item.message));
-        let was_tried = id.is_some_and(|id| received.lock().unwrap().outcomes.contains_key(&id));
+        let was_tried = id.is_some_and(|id| received.lock().outcomes.contains_key(&id));
         was_tried
             && item.destination == "waiting.test"
             && item.state == "Waiting"
@@ -285,7 +286,7 @@ async fn send_and_kill(
         println!(
             "kill {} after {} messages and {:.1?}",
             round + 1,
-            sent.lock().unwrap().acknowledged.len(),
+            sent.lock().acknowledged.len(),
             began.elapsed()
         );
         print_memory(cluster)?;
@@ -300,7 +301,7 @@ async fn send_and_kill(
         "sent in {took:.1?}: {:.0} messages a second, outages included",
         count as f64 / took.as_secs_f64()
     );
-    Ok(std::mem::take(&mut *sent.lock().unwrap()))
+    Ok(std::mem::take(&mut *sent.lock()))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -328,7 +329,7 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
     print_history_metrics(&cluster).await;
 
     let events = Tally::read(&admin, &sent).await.unwrap();
-    let received = std::mem::take(&mut *received.lock().unwrap());
+    let received = std::mem::take(&mut *received.lock());
     let ends = [Delivered, Relayed, Bounced, Expired].map(|kind| events.count_of(kind));
     let (waiting, lost_replies) = (events.ledger.open.len(), events.unacknowledged.len());
     let mut answered = BTreeMap::<Kind, usize>::new();

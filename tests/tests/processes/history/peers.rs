@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use events::Kind;
 use message::Ulid;
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -83,7 +84,7 @@ pub fn send(
             for number in numbers {
                 let to = format!("r{number}@{}", domain(number));
                 while let Err(error) = attempt(port, &mut open, &to, &sent).await {
-                    sent.lock().unwrap().last_error = error.to_string();
+                    sent.lock().last_error = error.to_string();
                     tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }
@@ -115,13 +116,13 @@ async fn attempt(
     edge.output =
         format!("From: app@origin.test\r\nTo: {to}\r\nSubject: count me\r\n\r\nHello.\r\n.\r\n");
     if let Err(error) = edge.line().await {
-        sent.lock().unwrap().unanswered.push(to.into());
+        sent.lock().unanswered.push(to.into());
         return Err(error);
     }
     let id = edge
         .id_after("queued as ")
         .with_context(|| edge.line.clone())?;
-    sent.lock().unwrap().acknowledged.push(id);
+    sent.lock().acknowledged.push(id);
     *open = Some(edge);
     Ok(())
 }
@@ -174,7 +175,7 @@ async fn serve(
                     id = id.or_else(|| relay.id_after(words));
                 }
                 let id = id.expect("the header names the queue id");
-                received.lock().unwrap().answer(id, script, is_report)
+                received.lock().answer(id, script, is_report)
             }
             _ => "250 ok\r\n",
         };

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, HashSet};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::Value;
@@ -22,17 +23,17 @@ pub struct Inbox(Arc<Mutex<Vec<Request>>>);
 impl Inbox {
     /// Stores the request and returns status 200.
     pub fn accept(&self, request: Request) -> u16 {
-        self.0.lock().unwrap().push(request);
+        self.0.lock().push(request);
         200
     }
 
     pub fn take(&self) -> Vec<Request> {
-        std::mem::take(&mut *self.0.lock().unwrap())
+        std::mem::take(&mut *self.0.lock())
     }
 
     /// The events in the order of their first arrival, without test events.
     pub fn events(&self) -> Vec<Value> {
-        let requests = self.0.lock().unwrap().clone();
+        let requests = self.0.lock().clone();
         let events = requests
             .iter()
             .flat_map(|request| serde_json::from_str::<Vec<Value>>(&request.body).unwrap());

@@ -13,7 +13,6 @@ use super::checks::NotQueued;
 use super::{SessionDriver, Transaction};
 use crate::append::{Client, Outcome};
 use crate::call_forward::CheckContext;
-use crate::lock;
 use crate::log::Findings;
 use crate::quota::QuotaReservation;
 
@@ -84,7 +83,7 @@ impl SessionDriver {
         let edges = self.node.appender.queue.edges();
         let quota = policy::quota(&catalog, &client, return_path, edges)?;
         if let Some(quota) = &quota {
-            lock(&self.node.hourly).check(quota, 1, Instant::now())?;
+            self.node.hourly.lock().check(quota, 1, Instant::now())?;
         }
         let domain = return_path.mailbox().map(Mailbox::destination);
         let domain = domain.as_ref().map(|domain| domain.as_str());
@@ -196,7 +195,10 @@ impl SessionDriver {
         let transaction = &mut self.transaction;
         if let Some(quota) = &transaction.quota {
             let recipients = transaction.admissions.len() + 1;
-            lock(&self.node.hourly).check(quota, recipients, Instant::now())?;
+            self.node
+                .hourly
+                .lock()
+                .check(quota, recipients, Instant::now())?;
         }
         if !transaction
             .recipient_budget

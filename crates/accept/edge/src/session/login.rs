@@ -10,7 +10,7 @@ use sasl::server::Login;
 use smtp::server::Answer;
 
 use super::SessionDriver;
-use crate::{lock, logins, permit, ready};
+use crate::{logins, permit, ready};
 
 /// Number of characters logged for an unknown username, since it may be a mistyped password.
 const UNKNOWN_USERNAME_LOG_CHARS: usize = 3;
@@ -100,7 +100,12 @@ impl SessionDriver {
     fn has_too_many_delayed_logins(&self, username: &str) -> bool {
         let (source, settings) = (self.source(), self.node.settings());
         let max_sessions = source.map_or(settings.connections, |_| settings.connections_per_source);
-        let waiting = lock(&self.node.logins.failed).waiting(username, source, Instant::now());
+        let waiting = self
+            .node
+            .logins
+            .failed
+            .lock()
+            .waiting(username, source, Instant::now());
         waiting > max_sessions / 2
     }
 
@@ -113,7 +118,12 @@ impl SessionDriver {
         let shown = known.unwrap_or_else(|| format!("{first}..."));
         let mechanism = self.smtp.login_with();
         self.log().login_refused(&shown, mechanism, &refusal.reason);
-        let wait = lock(&self.node.logins.failed).add(username, self.source(), Instant::now());
+        let wait = self
+            .node
+            .logins
+            .failed
+            .lock()
+            .add(username, self.source(), Instant::now());
         tokio::select! {
             () = tokio::time::sleep(wait) => {}
             () = self.node.draining.cancelled() => {}

@@ -1,9 +1,10 @@
 //! Tests that nonexistent recipients are rejected at RCPT, so they cause no bounces.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -66,7 +67,7 @@ async fn mail_server() -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let hears = commands.clone();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
-            hears.lock().unwrap().push("connected".to_owned());
+            hears.lock().push("connected".to_owned());
             tokio::spawn(converse(socket, hears.clone()));
         }
     });
@@ -88,7 +89,7 @@ async fn converse(socket: TcpStream, commands: Arc<Mutex<Vec<String>>>) {
             "QUIT" => "221 bye",
             _ => "550 5.1.1 nobody is called so",
         };
-        commands.lock().unwrap().push(command);
+        commands.lock().push(command);
         socket
             .write_all(format!("{reply}\r\n").as_bytes())
             .await
@@ -142,7 +143,7 @@ async fn lmtp_target_is_greeted_with_lhlo() {
     let world = call_forward_world_with_protocol("LMTP", target, Duration::from_secs(30)).await;
     let refused = "550 5.1.1 <eve@shop.example>: nobody is called so";
     assert_eq!(rcpt(&world, "eve").await, refused);
-    assert_eq!(commands.lock().unwrap()[1], "LHLO mx.test");
+    assert_eq!(commands.lock()[1], "LHLO mx.test");
 }
 
 #[tokio::test]
@@ -166,7 +167,7 @@ async fn call_forward_results_are_applied_and_cached() {
     for reply in futures::future::join_all(same).await {
         assert!(reply.starts_with("550 5.1.1 <bob@"), "{reply}");
     }
-    let commands = commands.lock().unwrap().clone();
+    let commands = commands.lock().clone();
     let rcpt_commands: Vec<_> = commands
         .iter()
         .filter(|line| line.starts_with("RCPT"))
@@ -196,7 +197,7 @@ async fn unreachable_or_slow_target_accepts_recipients() {
     assert_eq!(rcpt(&world, "slow").await, TAKEN);
     // Later checks skip the unresponsive server.
     assert_eq!(rcpt(&world, "eve").await, TAKEN);
-    let commands = commands.lock().unwrap().clone();
+    let commands = commands.lock().clone();
     assert!(
         !commands.contains(&"RCPT TO:<eve@shop.example>".to_owned()),
         "{commands:?}"

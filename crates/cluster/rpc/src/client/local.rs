@@ -3,9 +3,10 @@
 //! open.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use futures::stream::BoxStream;
+use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 
 use crate::Role;
@@ -63,7 +64,7 @@ impl LocalNodes {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Arc<dyn LocalNode>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

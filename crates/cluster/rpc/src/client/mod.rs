@@ -12,9 +12,10 @@
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tonic::Status;
@@ -181,10 +182,7 @@ pub(crate) struct Node {
 
 impl ConnectionPool {
     fn get(&self, address: &str) -> Result<Arc<Node>, String> {
-        let mut nodes = self
-            .by_address
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.by_address.lock();
         if let Some(node) = nodes.get(address) {
             return Ok(node.clone());
         }
@@ -203,10 +201,7 @@ impl ConnectionPool {
 
     /// Drops connections to idle nodes that are neither configured nor in the cluster.
     fn retain(&self, view: &TopologyView) {
-        let mut nodes = self
-            .by_address
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.by_address.lock();
         nodes.retain(|address, node| {
             self.config.endpoints.contains(address)
                 || view.has_address(address)

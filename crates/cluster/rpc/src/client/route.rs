@@ -3,11 +3,12 @@
 use std::io;
 use std::net::Ipv4Addr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
+use parking_lot::RwLock;
 use tokio::net::TcpStream;
 use tonic::codegen::http::Uri;
 use tonic::metadata::AsciiMetadataValue;
@@ -54,7 +55,7 @@ impl Interceptor for Headers {
             request.metadata_mut().insert(*name, value.clone());
         }
         if let Some(shared) = &self.authorization {
-            let value = shared.read().unwrap_or_else(PoisonError::into_inner);
+            let value = shared.read();
             request
                 .metadata_mut()
                 .insert("authorization", value.clone());
@@ -143,7 +144,7 @@ impl Gateway {
     pub fn set_token(&self, token: &str) -> Result<(), InvalidToken> {
         let value = bearer(token)?;
         if let Some(shared) = &self.headers.authorization {
-            *shared.write().unwrap_or_else(PoisonError::into_inner) = value;
+            *shared.write() = value;
         }
         Ok(())
     }

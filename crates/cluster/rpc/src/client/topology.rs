@@ -2,10 +2,11 @@
 //! update it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use ulid::Ulid;
 
@@ -200,7 +201,7 @@ struct WatchedNodes(Mutex<BTreeSet<String>>);
 
 impl WatchedNodes {
     fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Claims the first unwatched address, starting at index `turn`.

@@ -10,10 +10,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use keys::{FileError, KeyError, order_chain, read_certificates, read_limited, read_private_key};
+use parking_lot::{Mutex, RwLock};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, TrustAnchor, UnixTime};
@@ -161,18 +162,12 @@ impl NodeTls {
     }
 
     fn material(&self) -> Arc<Material> {
-        self.current
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.current.read().clone()
     }
 
     /// Returns the TLS material for a new handshake, reloading it if the files changed.
     fn reload_if_changed(&self) -> Arc<Material> {
-        let mut last_check = self
-            .last_check
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last_check = self.last_check.lock();
         if last_check.at.elapsed() < RELOAD_INTERVAL {
             return self.material();
         }
@@ -199,7 +194,7 @@ impl NodeTls {
             }
             Ok(new) => {
                 tracing::info!(dir = %self.dir.display(), identity = %new.identity, "certificates were read again");
-                *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+                *self.current.write() = Arc::new(new);
                 publish_metrics(&self.material());
             }
             Err(error) => tracing::error!(
@@ -212,10 +207,7 @@ impl NodeTls {
     /// Makes the next handshake check the files, so that tests need not wait.
     #[doc(hidden)]
     pub fn force_recheck(&self) {
-        let mut last_check = self
-            .last_check
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last_check = self.last_check.lock();
         if let Some(past) = Instant::now().checked_sub(RELOAD_INTERVAL) {
             last_check.at = past;
         }
@@ -405,7 +397,7 @@ mod tests {
         for file in [NODE_CERTIFICATE, NODE_KEY] {
             fs::copy(next.join(file), node.join(file)).unwrap();
         }
-        tls.last_check.lock().unwrap().stamps = stamps(&node);
+        tls.last_check.lock().stamps = stamps(&node);
         tls.force_recheck();
         assert_eq!(tls.reload_if_changed().identity.name, "2");
     }

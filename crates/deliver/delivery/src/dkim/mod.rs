@@ -28,10 +28,11 @@ mod sign;
 mod unsigned;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use lease::sharing::{RewrittenFields, SignatureScope};
 use message::{Mailbox, Ulid};
+use parking_lot::{Mutex, MutexGuard};
 use proto::v1;
 use resource::{AcceptanceInfo, Catalog};
 use rpc::QueueClient;
@@ -113,7 +114,7 @@ impl Signatures {
 
     fn held(&self) -> MutexGuard<'_, SignatureTable> {
         // Ignore poisoning: no update can panic halfway.
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock()
     }
 }
 

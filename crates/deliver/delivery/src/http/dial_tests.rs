@@ -1,8 +1,9 @@
 //! Tests the dialer against a scripted loopback proxy that makes no onward connections.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use dns::Scripted;
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpListener;
 
@@ -29,7 +30,7 @@ impl Fixture {
             while let Ok((socket, _)) = listener.accept().await {
                 let (mut socket, mut request) = (BufReader::new(socket), String::new());
                 while socket.read_line(&mut request).await.unwrap_or(0) > 2 {}
-                seen.lock().unwrap().push(request);
+                seen.lock().push(request);
                 let _ = socket.write_all(response.as_bytes()).await;
             }
         });
@@ -59,7 +60,7 @@ impl Fixture {
 
     /// The targets of the requests so far.
     fn targets(&self) -> Vec<String> {
-        let requests = self.requests.lock().unwrap();
+        let requests = self.requests.lock();
         let target = |request: &String| request.split(' ').nth(1).unwrap().to_owned();
         requests.iter().map(target).collect()
     }
@@ -74,7 +75,7 @@ async fn the_proxy_never_gets_a_tenants_host_name() {
         assert!(fixture.dial(url, false).await.unwrap().forwarding.is_none());
     }
     assert_eq!(fixture.targets(), ["127.0.0.2:443", "127.0.0.2:80"]);
-    assert!(!fixture.requests.lock().unwrap().concat().contains(".test"));
+    assert!(!fixture.requests.lock().concat().contains(".test"));
 }
 
 #[tokio::test]
@@ -87,7 +88,7 @@ async fn an_administrators_host_is_tunnelled_by_name() {
         .unwrap();
     assert_eq!(fixture.targets(), ["known.test:443", "unknown.test:8443"]);
     let authorization = format!("\r\nProxy-Authorization: {BASIC}\r\n");
-    assert!(fixture.requests.lock().unwrap()[0].contains(&authorization));
+    assert!(fixture.requests.lock()[0].contains(&authorization));
     let mut rest = String::new();
     dialed.socket.read_to_string(&mut rest).await.unwrap();
     assert_eq!(rest, "from the host");

@@ -3,15 +3,14 @@
 //! provider never fills the node, and waiting mail does not bounce between node and queue.
 
 use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use lease::{LEASED_BYTES_MAX, LEASED_ITEMS_MAX, Lane, WINDOW_DEFAULT};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::mutex::lock;
 
 /// Total seats (units of leased-item capacity). An item takes one, plus more in proportion to its
 /// size.
@@ -163,7 +162,7 @@ impl Flow {
         }
         self.arrivals.fetch_add(1, Relaxed);
         let is_woken = || {
-            let parked = lock(&self.parked);
+            let parked = self.parked.lock();
             let mut recent = parked
                 .woken
                 .iter()
@@ -188,7 +187,7 @@ impl Flow {
 
     /// Records a parked lane. Returns `true` if no lane was parked before.
     pub(crate) fn park(&self, lane: &Lane) -> bool {
-        let mut parked = lock(&self.parked);
+        let mut parked = self.parked.lock();
         if parked.order.len() < PARKED_MAX && parked.lanes.insert(lane.clone()) {
             parked.order.push_back(lane.clone());
         }
@@ -198,7 +197,7 @@ impl Flow {
     /// Returns the lanes to wake now: the longest-parked ones for which `may` is true.
     pub(crate) fn wake(&self, may: impl Fn(&Lane) -> bool, now: Instant) -> Vec<Lane> {
         let (items, room) = (self.items(), self.room());
-        let parked = &mut *lock(&self.parked);
+        let parked = &mut *self.parked.lock();
         let arrivals = self.arrivals.load(Relaxed);
         let is_fed = arrivals > 0;
         let after = if is_fed {
@@ -246,7 +245,7 @@ impl Flow {
 
     /// Wakes the matching lanes regardless of room, because their route may have changed.
     pub(crate) fn wake_matching(&self, is_chosen: impl Fn(&Lane) -> bool) -> Vec<Lane> {
-        let parked = &mut *lock(&self.parked);
+        let parked = &mut *self.parked.lock();
         let chosen: Vec<Lane> = parked.lanes.extract_if(|lane| is_chosen(lane)).collect();
         parked.order.retain(|lane| parked.lanes.contains(lane));
         self.has_parked.store(!parked.order.is_empty(), Relaxed);
@@ -254,12 +253,12 @@ impl Flow {
     }
 
     pub(crate) fn has_parked_for(&self, destination: &str) -> bool {
-        let parked = lock(&self.parked);
+        let parked = self.parked.lock();
         (parked.order.iter()).any(|lane| *lane.destination == *destination)
     }
 
     pub(crate) fn parked_destinations(&self, most: usize) -> Vec<Arc<str>> {
-        let parked = lock(&self.parked);
+        let parked = self.parked.lock();
         let lanes = parked.order.iter().take(most);
         lanes.map(|lane| lane.destination.clone()).collect()
     }

@@ -2,15 +2,15 @@
 //! as Gmail, or one MX site, smart host list or target list.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lease::Lane;
 use pacing::RATE_WINDOW;
+use parking_lot::Mutex;
 use resource::{SmartHost, Target, TlsPolicy};
 
 use super::flow::{Capacity, Flow};
-use crate::mutex::lock;
 use crate::resolve::RouteKey;
 
 /// How long a destination's backlog, as reported in a handout, stays valid unless its lane is
@@ -110,7 +110,7 @@ impl Provider {
 
     /// Returns the flow for a tenant and traffic class, creating it if needed.
     pub(crate) fn flow(self: &Arc<Provider>, tenant: &str, class: &str) -> Arc<Flow> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let mut known = state.flows.get(tenant).into_iter().flatten();
         if let Some(flow) = known.find(|flow| *flow.class == *class) {
             return flow.clone();
@@ -126,13 +126,13 @@ impl Provider {
     }
 
     pub(crate) fn flows(&self) -> Vec<Arc<Flow>> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         state.flows.values().flatten().cloned().collect()
     }
 
     /// Records that the provider accepted a message.
     pub(crate) fn accepted(&self, now: Instant) {
-        let accepted = &mut lock(&self.state).accepted;
+        let accepted = &mut self.state.lock().accepted;
         match accepted.back_mut() {
             Some((since, count)) if now < *since + Duration::from_secs(1) => *count += 1,
             _ => {
@@ -144,7 +144,7 @@ impl Provider {
 
     /// Returns the number of messages accepted within [`RATE_WINDOW`].
     pub(crate) fn recently_accepted(&self, now: Instant) -> u32 {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         let groups = state.accepted.iter();
         let recent = groups.filter(|(since, _)| now < *since + RATE_WINDOW);
         recent.map(|(_, count)| count).sum()
@@ -160,27 +160,27 @@ impl Provider {
     ) {
         if self.is_named && items > 0 {
             let until = now + ttl.unwrap_or(BACKLOG_TTL);
-            let backlog = &mut lock(&self.state).backlog;
+            let backlog = &mut self.state.lock().backlog;
             backlog.insert((shard, destination.into()), (items, until));
         }
     }
 
     /// Clears a lane's backlog. Its next handouts report it again.
     pub(crate) fn forget_backlog(&self, lane: &Lane) {
-        let backlog = &mut lock(&self.state).backlog;
+        let backlog = &mut self.state.lock().backlog;
         backlog.remove(&(lane.shard, lane.destination.clone()));
     }
 
     /// Returns the provider's backlog in the queue, as reported by handouts.
     pub(crate) fn backlog(&self, now: Instant) -> u64 {
-        let backlog = &mut lock(&self.state).backlog;
+        let backlog = &mut self.state.lock().backlog;
         backlog.retain(|_, (_, until)| now < *until);
         backlog.values().map(|(items, _)| items).sum()
     }
 
     /// Removes unused flows. Returns `true` if none remain.
     pub(super) fn prune_flows(&self) -> bool {
-        let flows = &mut lock(&self.state).flows;
+        let flows = &mut self.state.lock().flows;
         flows.retain(|_, of_tenant| {
             of_tenant.retain(|flow| Arc::strong_count(flow) > 1);
             !of_tenant.is_empty()

@@ -2,14 +2,13 @@
 //! changes.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use proto::v1;
 use resource::SmartHostLogin;
 
 use crate::credentials::Credential;
-use crate::mutex::lock;
 use crate::route::Hop;
 
 /// Initial backoff after a rejected login, doubled on each failure. Large providers lock an account
@@ -67,7 +66,7 @@ impl LoginFailures {
         secret: Option<&Credential>,
         now: Instant,
     ) -> Option<v1::RecipientResult> {
-        let all = lock(&self.0);
+        let all = self.0.lock();
         let trouble = all.get(&login_key(hop)?)?;
         let holds = now < trouble.until && trouble.secret.as_ref() == secret;
         holds.then(|| trouble.result.clone())
@@ -84,7 +83,7 @@ impl LoginFailures {
         let Some(place) = login_key(hop) else { return };
         metrics::counter!("postroad_smart_host_logins_failed_total", "reason" => reason.label())
             .increment(1);
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         let is_same =
             |before: &&LoginFailure| before.reason == reason && before.secret.as_ref() == secret;
         let before = all.get(&place).filter(is_same);
@@ -121,14 +120,14 @@ impl LoginFailures {
 
     pub(super) fn record_success(&self, hop: &Hop) {
         let Some(place) = login_key(hop) else { return };
-        if lock(&self.0).remove(&place).is_some() {
+        if self.0.lock().remove(&place).is_some() {
             tracing::info!(host = hop.host, credential = %place.0.credential, "a smart host takes the login again");
         }
     }
 
     /// Ends the backoff for all logins that use this credential.
     pub(super) fn clear_backoff(&self, credential: &str, now: Instant) {
-        let mut all = lock(&self.0);
+        let mut all = self.0.lock();
         let of_it = all
             .iter_mut()
             .filter(|((login, ..), _)| *login.credential == *credential);

@@ -2,18 +2,18 @@
 //! hundred thousand, are maintained several times a second.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use lease::PauseCause;
 use pacing::millis;
+use parking_lot::Mutex;
 use proto::v1;
 use v1::ConstraintKind as Kind;
 
 use super::{NextHopQueue, NextHopState, WaitingItem};
 use crate::attempt::DeliveryItem;
 use crate::limits::{Flow, Provider, Seat};
-use crate::mutex::lock;
 
 /// A flow becomes slow once an item has waited this long, and is then limited to its share of the
 /// leased items.
@@ -24,18 +24,18 @@ pub(crate) struct ActiveNextHops(Mutex<Vec<Weak<NextHopQueue>>>);
 
 impl ActiveNextHops {
     pub(super) fn add(&self, next_hop: Weak<NextHopQueue>) {
-        lock(&self.0).push(next_hop);
+        self.0.lock().push(next_hop);
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<NextHopQueue>> {
-        lock(&self.0).iter().filter_map(Weak::upgrade).collect()
+        self.0.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Removes next hops with no mail, connection, rate-limit share or backoff shown in metrics.
     /// Returns the rest.
     pub(crate) fn sweep(&self, now: Instant) -> Vec<Arc<NextHopQueue>> {
         // Do not hold the list's lock here: a next hop takes it while holding its own.
-        let all = std::mem::take(&mut *lock(&self.0));
+        let all = std::mem::take(&mut *self.0.lock());
         let mut all: Vec<_> = all.iter().filter_map(Weak::upgrade).collect();
         all.retain(|next_hop| {
             let mut state = next_hop.state();
@@ -44,7 +44,7 @@ impl ActiveNextHops {
             state.is_active = is_shown || is_busy || state.site != 0 || state.is_reported();
             state.is_active
         });
-        lock(&self.0).extend(all.iter().map(Arc::downgrade));
+        self.0.lock().extend(all.iter().map(Arc::downgrade));
         all
     }
 }

@@ -19,16 +19,16 @@ mod form;
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use resource::OAuthClient;
 use sasl::Secret;
 
 use crate::clock::now;
 use crate::credentials::Credential;
 use crate::http::{Dialer, Url};
-use crate::mutex::lock;
 use crate::tls::NextHopTls;
 use form::TokenRequest;
 
@@ -145,7 +145,7 @@ impl Tokens {
     }
 
     fn slot(&self, client: &Arc<OAuthClient>, credential: &str) -> Arc<TokenSlot> {
-        let mut clients = lock(&self.clients);
+        let mut clients = self.clients.lock();
         let key = (client.clone(), credential.to_owned());
         if clients.len() >= CLIENTS_MAX && !clients.contains_key(&key) {
             clients.clear();

@@ -2,10 +2,11 @@
 //! domain has at most one check running.
 
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use dns::{Answer, Resolver};
+use parking_lot::Mutex;
 use rpc::QueueClient;
 use tls_policy::cache::{DueFetch, FetchedPolicy};
 use tls_policy::sts::{Mode, Policy, Record, policy_host, record_name};
@@ -17,7 +18,6 @@ use super::stored;
 use super::table::{Entry, Table};
 use crate::clock::now;
 use crate::http::Proxies;
-use crate::mutex::lock;
 use crate::tls::Trust;
 
 /// Maximum concurrent TXT lookups and queue reads. `MAX_CONCURRENT_FETCHES` limits fetches. Each
@@ -92,7 +92,7 @@ impl Policies {
 
     pub(crate) fn forget_unused(&self) {
         let now_ms = self.now_ms();
-        lock(&self.table).forget_unused(now_ms);
+        self.table.lock().forget_unused(now_ms);
     }
 
     /// Returns cluster time, which the stored copies' expiry is based on.
@@ -105,7 +105,9 @@ impl Policies {
 
     fn with_entry<T>(&self, domain: &str, change: impl FnOnce(&mut Entry, u64) -> T) -> T {
         let now_ms = self.now_ms();
-        lock(&self.table).with(domain, now_ms, |entry| change(entry, now_ms))
+        self.table
+            .lock()
+            .with(domain, now_ms, |entry| change(entry, now_ms))
     }
 
     /// Runs a policy check. Cancels `ready` as soon as mail no longer needs to wait.

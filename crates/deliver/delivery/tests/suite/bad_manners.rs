@@ -96,7 +96,7 @@ async fn item_arriving_at_idle_timeout_is_not_delayed() {
 async fn broken_pipelining_falls_back_to_single_commands() {
     let mut world = TestEnv::new().await;
     let remote = world.domain("d.test", |_, _| Action::Normal).await;
-    remote.seen.lock().unwrap().drops_pipelined = true;
+    remote.seen.lock().drops_pipelined = true;
     let node = world.node(world.config()).await;
     for name in ["a", "b"] {
         let id = world.queue.append("d.test", &[name], "x\r\n");
@@ -135,7 +135,7 @@ async fn deliver_one_each(
 ) {
     let mut world = TestEnv::new().await;
     let remote = world.domain("d.test", script).await;
-    remote.seen.lock().unwrap().one_message_per_connection = true;
+    remote.seen.lock().one_message_per_connection = true;
     let mut config = world.config();
     config.idle = Duration::from_secs(10);
     if let Some(settings) = &mut config.settings {

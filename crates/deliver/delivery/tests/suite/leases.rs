@@ -45,13 +45,12 @@ async fn fenced_node_sends_no_final_dot() {
     let node = world.node(config).await;
     let id = world.queue.append("d.test", &["a"], "x\r\n");
     eventually("DATA", || (remote.count("DATA") == 1).then_some(())).await;
-    world.queue.state.lock().unwrap().ignores_sessions = true;
+    world.queue.state.lock().ignores_sessions = true;
     eventually("handed back", || {
         world
             .queue
             .state
             .lock()
-            .unwrap()
             .released
             .contains(&id)
             .then_some(())
@@ -62,7 +61,7 @@ async fn fenced_node_sends_no_final_dot() {
         !*node.ready.borrow(),
         "a node without lease sessions is not ready"
     );
-    assert!(world.queue.state.lock().unwrap().settled.is_empty());
+    assert!(world.queue.state.lock().settled.is_empty());
     node.shut_down().await;
     assert!(remote.taken().is_empty());
 }
@@ -85,14 +84,7 @@ async fn broken_stream_reattaches_with_leased_items() {
     eventually("past the dot", || (remote.count("DOT") == 1).then_some(())).await;
     world.queue.break_stream();
     let again = eventually("reattached", || {
-        world
-            .queue
-            .state
-            .lock()
-            .unwrap()
-            .reattached
-            .first()
-            .cloned()
+        world.queue.state.lock().reattached.first().cloned()
     })
     .await;
     let held: Vec<_> = again
@@ -115,7 +107,7 @@ async fn broken_stream_reattaches_with_leased_items() {
         Verdict::Delivered
     );
     assert_eq!(
-        world.queue.state.lock().unwrap().opens.len(),
+        world.queue.state.lock().opens.len(),
         1,
         "the lease session is the same"
     );
@@ -140,7 +132,7 @@ async fn restarted_node_settles_journal_first() {
         settings.final_reply_timeout = Duration::from_secs(60);
     }
     let node = world.node(config.clone()).await;
-    world.queue.state.lock().unwrap().ignores_settles = true;
+    world.queue.state.lock().ignores_settles = true;
     let delivered = world.queue.append("d.test", &["a"], "x\r\n");
     let unknown = world.queue.append("silent.test", &["a", "b"], "x\r\n");
     eventually("sent", || {
@@ -154,7 +146,7 @@ async fn restarted_node_settles_journal_first() {
     std::fs::create_dir(&data).unwrap();
     std::fs::copy(config.data_dir.join("journal"), data.join("journal")).unwrap();
     node.task.abort();
-    world.queue.state.lock().unwrap().ignores_settles = false;
+    world.queue.state.lock().ignores_settles = false;
 
     let again = world
         .node(delivery::Config {
@@ -168,7 +160,7 @@ async fn restarted_node_settles_journal_first() {
     );
     assert_ambiguous(&world, unknown).await;
     {
-        let state = world.queue.state.lock().unwrap();
+        let state = world.queue.state.lock();
         let open = state.opens.last().unwrap();
         let held: Vec<_> = open
             .holding
@@ -222,7 +214,7 @@ async fn drain_timeout_settles_items_past_dot_as_ambiguous() {
         "it waits for the answers of the queue, not of the hosts"
     );
     assert_ambiguous(&world, unknown).await;
-    let state = world.queue.state.lock().unwrap();
+    let state = world.queue.state.lock();
     assert_eq!(state.settled.len(), 1);
     assert_eq!(state.released, [unsent]);
 }
@@ -250,7 +242,7 @@ spec: {egress: {smartHost: {host: gone.test}}}
     (config.keepalive_interval, config.fence_after) =
         (Duration::from_millis(200), Duration::from_secs(3));
     let node = world.node(config).await;
-    let backoff_hints = || world.queue.state.lock().unwrap().busy.len();
+    let backoff_hints = || world.queue.state.lock().busy.len();
     // The smart host is marked down after a few attempts. Every later destination then gets a
     // backoff hint.
     while backoff_hints() == 0 {
@@ -273,7 +265,7 @@ spec: {egress: {smartHost: {host: gone.test}}}
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert!(*node.ready.borrow());
     {
-        let state = world.queue.state.lock().unwrap();
+        let state = world.queue.state.lock();
         assert_eq!((state.opens.len(), state.reattached.len()), (1, 1));
     }
     let id = world.queue.append("shop.test", &["a"], "x\r\n");

@@ -23,17 +23,17 @@ async fn the_fallback_that_worked_is_used_first_on_the_next_connection() {
     let plain = ("relay".to_owned(), Mechanism::Plain, true);
     // Changing the password closes the first connection.
     for (password, expected) in [("old", vec![scram, plain.clone()]), ("new", vec![plain])] {
-        remote.seen.lock().unwrap().accounts = Accounts {
+        remote.seen.lock().accounts = Accounts {
             unusable: Some(Mechanism::ScramSha256),
             ..Accounts::of(OFFER, [("relay", password)])
         };
         hosts.secret("hoster", "relay", password);
-        let is_closed = || (remote.seen.lock().unwrap().open == 0).then_some(());
+        let is_closed = || (remote.seen.lock().open == 0).then_some(());
         eventually("no connection is open", is_closed).await;
         let id = hosts.world.queue.append("d.test", &["a"], BODY);
         let result = hosts.result(id, 0).await;
         assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
-        let tried = remote.seen.lock().unwrap().accounts.tried.clone();
+        let tried = remote.seen.lock().accounts.tried.clone();
         assert_eq!(tried, expected);
     }
     node.shut_down().await;
@@ -52,7 +52,7 @@ async fn a_fixed_mechanism_is_the_only_one_tried() {
     let node = hosts.node().await;
     let id = hosts.world.queue.append("d.test", &["a"], BODY);
     assert_eq!(hosts.result(id, 0).await.code, 535);
-    let tried = remote.seen.lock().unwrap().accounts.tried.clone();
+    let tried = remote.seen.lock().accounts.tried.clone();
     assert_eq!(tried, [("relay".to_owned(), Mechanism::Login, false)]);
     node.shut_down().await;
 }

@@ -45,7 +45,7 @@ impl SmartHostFixture {
         script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
     ) -> Remote {
         let remote = self.world.tls_remote(name, &self.certificate, script).await;
-        remote.seen.lock().unwrap().accounts = accounts;
+        remote.seen.lock().accounts = accounts;
         remote
     }
 
@@ -103,7 +103,7 @@ async fn login_uses_best_mechanism_over_verified_tls() {
             assert!(result.tls.ends_with(", certificate checked"), "{result:?}");
         }
         assert!(remote.taken().iter().all(|taken| taken.username == "relay"));
-        let tried = remote.seen.lock().unwrap().accounts.tried.clone();
+        let tried = remote.seen.lock().accounts.tried.clone();
         let expected = ("relay".to_owned(), used, true);
         assert!(tried.iter().all(|one| *one == expected), "{tried:?}");
         node.shut_down().await;
@@ -169,10 +169,10 @@ async fn changed_secret_closes_open_connections() {
     let id = hosts.world.queue.append("d.test", &["a"], BODY);
     hosts.result(id, 0).await;
     let new = Accounts::of("PLAIN", [("relay", "new")]);
-    remote.seen.lock().unwrap().accounts = new;
+    remote.seen.lock().accounts = new;
     hosts.secret("ses", "relay", "new");
     eventually("an idle connection ends", || {
-        (remote.seen.lock().unwrap().open == 0).then_some(())
+        (remote.seen.lock().open == 0).then_some(())
     })
     .await;
     let id = hosts.world.queue.append("d.test", &["b"], BODY);
@@ -272,7 +272,7 @@ async fn tenant_accounts_share_no_connection_or_backoff() {
         let result = hosts.result(append("club", "club.example"), 0).await;
         assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
     }
-    assert!(hosts.world.queue.state.lock().unwrap().busy.is_empty());
+    assert!(hosts.world.queue.state.lock().busy.is_empty());
     node.shut_down().await;
 }
 
@@ -342,7 +342,7 @@ async fn token_is_cached_and_refreshed_on_mid_session_expiry() {
 
     endpoint.set_token("t2");
     let new = Accounts::of("XOAUTH2", [("relay@shop.example", "t2")]);
-    remote.seen.lock().unwrap().accounts = new;
+    remote.seen.lock().accounts = new;
     for to in ["b", "c", "d"] {
         let id = hosts.world.queue.append("d.test", &[to], BODY);
         let result = hosts.result(id, 0).await;
@@ -386,7 +386,7 @@ async fn private_token_endpoint_is_not_contacted_by_default() {
     let result = hosts.result(id, 0).await;
     assert_eq!(result.verdict(), Verdict::Deferred, "{result:?}");
     assert!(result.text.contains("privateTokenEndpoints"), "{result:?}");
-    assert_eq!(endpoint.state.lock().unwrap().connections, 0);
+    assert_eq!(endpoint.state.lock().connections, 0);
     node.shut_down().await;
 }
 
@@ -463,7 +463,7 @@ async fn mail_beyond_rate_limit_returns_to_queue() {
     let (hosts, remote) = limited_host("{messagesPerMinute: 60}", 40).await;
     let node = hosts.node().await;
     eventually("the surplus is back in the queue", || {
-        let state = hosts.world.queue.state.lock().unwrap();
+        let state = hosts.world.queue.state.lock();
         (state.released.len() + state.settled.len() >= 30).then_some(())
     })
     .await;
@@ -483,7 +483,7 @@ async fn a_smart_host_gets_mail_at_its_declared_pace() {
     .await;
     // The first message starts immediately, the others 10 ms apart.
     assert!(begun.elapsed() >= std::time::Duration::from_millis(10 * (MESSAGES as u64 - 5)));
-    assert!(remote.seen.lock().unwrap().open_max <= 2);
+    assert!(remote.seen.lock().open_max <= 2);
     node.shut_down().await;
     assert_eq!(remote.taken().len(), MESSAGES);
 }

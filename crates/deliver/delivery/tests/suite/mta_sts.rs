@@ -282,7 +282,7 @@ async fn policy_fetch_rejects_invalid_responses() {
         .await
         .unwrap();
     assert_eq!(found.to_string(), policy("enforce", "mx.a.test"));
-    let request = host.requests.lock().unwrap()[0].clone();
+    let request = host.requests.lock()[0].clone();
     assert!(
         request.starts_with("GET /.well-known/mta-sts.txt HTTP/1.1\r\nhost: mta-sts.a.test\r\n"),
         "{request}"

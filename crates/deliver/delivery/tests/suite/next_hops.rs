@@ -268,7 +268,7 @@ async fn connections_are_kept_and_bounded() {
     }
     assert_eq!(remote.taken().len(), MESSAGES);
     {
-        let seen = remote.seen.lock().unwrap();
+        let seen = remote.seen.lock();
         assert!(seen.open_max <= 3, "{}", seen.open_max);
         assert!(
             seen.connections <= MESSAGES / PER_CONNECTION + 3,
@@ -322,7 +322,7 @@ async fn large_body_is_fetched_in_ranges_and_verified() {
     );
     assert!(remote.taken()[0].body == body.as_bytes());
     // Three ranges, each read for the conversion plan and again for sending.
-    assert_eq!(world.queue.state.lock().unwrap().fetches, 6);
+    assert_eq!(world.queue.state.lock().fetches, 6);
     // Planning the conversion detects the large body's corruption, so it is never offered to a
     // host.
     for (body, expected) in [
@@ -356,18 +356,15 @@ async fn dead_site_backoff_is_reported_to_queue() {
     let ids: Vec<_> = (0..30)
         .map(|_| world.queue.append("d.test", &["a"], "x\r\n"))
         .collect();
-    crate::support::eventually("told", || {
-        world.queue.state.lock().unwrap().busy.first().cloned()
-    })
-    .await;
+    crate::support::eventually("told", || world.queue.state.lock().busy.first().cloned()).await;
     crate::support::eventually("all settled or handed back", || {
-        let state = world.queue.state.lock().unwrap();
+        let state = world.queue.state.lock();
         (state.settled.len() + state.released.len() >= ids.len()).then_some(())
     })
     .await;
     let tried = remote.count("CONNECT");
     assert!(tried < ids.len(), "{tried} connections for a dead next hop");
-    let hint = world.queue.state.lock().unwrap().busy[0].clone();
+    let hint = world.queue.state.lock().busy[0].clone();
     assert_eq!(hint.destination, "d.test");
     assert_eq!(
         hint.reason,
@@ -380,7 +377,6 @@ async fn dead_site_backoff_is_reported_to_queue() {
             .queue
             .state
             .lock()
-            .unwrap()
             .released
             .contains(&id)
             .then_some(())
@@ -415,7 +411,7 @@ async fn a_leaving_node_finishes_what_is_begun_and_hands_back_the_rest() {
         left.elapsed() < Duration::from_secs(4),
         "not until the drain time is over"
     );
-    let state = world.queue.state.lock().unwrap();
+    let state = world.queue.state.lock();
     assert_eq!((state.settled.len(), state.released.len()), (1, 4));
     assert_eq!(summarize(&state.settled[0].results[0]), "delivered 250");
     assert!(ids.iter().skip(1).all(|id| state.released.contains(id)));

@@ -35,7 +35,7 @@ async fn smart_host() -> (TestEnv, Remote) {
 
 /// Makes the host send `reply` at `step`, for the null sender only or for all senders.
 fn refuse(remote: &Remote, step: &'static str, reply: &'static str, only_null: bool) {
-    let mut seen = remote.seen.lock().unwrap();
+    let mut seen = remote.seen.lock();
     seen.verbs.clear();
     seen.rules = Some(Box::new(move |verb: &str, taken: &AcceptedMessage| {
         (verb == step && (taken.from.is_empty() || !only_null)).then_some(reply)

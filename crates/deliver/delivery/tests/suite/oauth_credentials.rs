@@ -36,7 +36,7 @@ async fn deliver(hosts: &SmartHostFixture, endpoint: &Endpoint, remote: &Remote)
     let id = hosts.world.queue.append("d.test", &["a"], BODY);
     let result = hosts.result(id, 0).await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
-    let is_closed = || (remote.seen.lock().unwrap().open == 0).then_some(());
+    let is_closed = || (remote.seen.lock().open == 0).then_some(());
     eventually("the connection with the expired token closes", is_closed).await;
     endpoint.requests().pop().unwrap()
 }

@@ -31,7 +31,7 @@ fn good(_: &str, _: usize) -> Action {
 }
 
 fn count(remote: &Remote, verb: &str) -> usize {
-    let seen = remote.seen.lock().unwrap();
+    let seen = remote.seen.lock();
     seen.verbs.iter().filter(|command| *command == verb).count()
 }
 
@@ -45,7 +45,7 @@ async fn domains_with_the_same_hosts_share_a_connection() {
         let id = world.queue.append(domain, &["x"], BODY);
         assert_eq!(verdicts(&world.queue.results(id, 0).await), [Delivered]);
     }
-    assert_eq!(host.seen.lock().unwrap().connections, 1);
+    assert_eq!(host.seen.lock().connections, 1);
     node.shut_down().await;
 }
 
@@ -84,7 +84,7 @@ async fn one_slot_serves_two_sites_of_a_provider_in_turn() {
     ] {
         let id = world.queue.append(domain, &["x"], BODY);
         assert_eq!(verdicts(&world.queue.results(id, 0).await), [Delivered]);
-        assert_eq!(other.seen.lock().unwrap().open, 0);
+        assert_eq!(other.seen.lock().open, 0);
     }
     assert_eq!((count(&one, "QUIT"), count(&two, "QUIT")), (1, 1));
     node.shut_down().await;
@@ -112,7 +112,7 @@ async fn throttling_reply_pauses_all_sites_of_provider() {
     assert_eq!((results[0].verdict(), results[0].code), (Deferred, 451));
     let paused = world.queue.append("b.test", &["x"], BODY);
     let parked = eventually("the lane is parked", || {
-        let state = world.queue.state.lock().unwrap();
+        let state = world.queue.state.lock();
         let busy = state.busy.iter().find(|busy| busy.destination == "b.test");
         busy.filter(|_| state.released.contains(&paused)).cloned()
     });
@@ -124,7 +124,7 @@ async fn throttling_reply_pauses_all_sites_of_provider() {
     assert_eq!(parked.lane.expect("a lane").tenant, "default");
     let id = world.queue.append("other.test", &["x"], BODY);
     assert_eq!(verdicts(&world.queue.results(id, 0).await), [Delivered]);
-    assert_eq!(two.seen.lock().unwrap().connections, 0);
+    assert_eq!(two.seen.lock().connections, 0);
     node.shut_down().await;
 }
 

@@ -134,7 +134,7 @@ impl Provider {
         ));
         let remote = world.remote("one.test", |_, _| Action::Normal).await;
         let rules = move |verb: &str, taken: &AcceptedMessage| self.refusal(verb, taken);
-        remote.seen.lock().unwrap().rules = Some(Box::new(rules));
+        remote.seen.lock().rules = Some(Box::new(rules));
         (world, remote)
     }
 }

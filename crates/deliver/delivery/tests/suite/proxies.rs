@@ -1,10 +1,11 @@
 //! Token requests and MTA-STS fetches through an HTTP proxy.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use delivery::http::{Proxies, Url};
 use dns::AddressAnswer;
+use parking_lot::Mutex;
 use proto::v1::{Handout, Verdict};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
@@ -26,7 +27,7 @@ async fn proxy(server: SocketAddr) -> (Proxies, Arc<Mutex<Vec<String>>>) {
             let (mut client, mut request) = (BufReader::new(socket), String::new());
             while client.read_line(&mut request).await.unwrap() > 2 {}
             let target = request.split(' ').nth(1).unwrap().to_owned();
-            seen.lock().unwrap().push(target);
+            seen.lock().push(target);
             let mut server = TcpStream::connect(server).await.unwrap();
             client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
             tokio::spawn(async move { copy_bidirectional(&mut client, &mut server).await });
@@ -105,7 +106,7 @@ async fn only_an_administrators_token_url_is_resolved_by_the_proxy() {
     let id = append("shop");
     let result = hosts.result(id, 0).await;
     assert!(result.text.contains("administrator's"), "{result:?}");
-    assert_eq!(*targets.lock().unwrap(), ["two.test:443", "two.test:443"]);
+    assert_eq!(*targets.lock(), ["two.test:443", "two.test:443"]);
 
     // Once the name resolves, the tunnel goes to the address that was checked.
     let found = AddressAnswer::Found(vec![[127, 0, 0, 1].into()]);
@@ -113,7 +114,7 @@ async fn only_an_administrators_token_url_is_resolved_by_the_proxy() {
     hosts.world.secret("shop/office", "", "second");
     let result = hosts.result(id, 1).await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
-    assert_eq!(targets.lock().unwrap()[2..], ["127.0.0.1:443"]);
+    assert_eq!(targets.lock()[2..], ["127.0.0.1:443"]);
     node.shut_down().await;
 }
 
@@ -142,6 +143,6 @@ async fn a_policy_host_that_does_not_resolve_is_reached_through_the_proxy() {
     // The policy does not list the domain's MX host.
     assert_eq!(all.send("a.test").await.verdict(), Verdict::Deferred);
     assert_eq!(host.fetches(), 1);
-    assert_eq!(*targets.lock().unwrap(), [format!("mta-sts.a.test:{port}")]);
+    assert_eq!(*targets.lock(), [format!("mta-sts.a.test:{port}")]);
     node.shut_down().await;
 }

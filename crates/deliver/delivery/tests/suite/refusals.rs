@@ -93,7 +93,7 @@ async fn backoff_starts_when_all_tenants_are_rejected() {
     };
     let remote = world.remote("next.test", script).await;
     let node = world.node(world.config()).await;
-    let busy = || world.queue.state.lock().unwrap().busy.len();
+    let busy = || world.queue.state.lock().busy.len();
     world
         .queue
         .results(append_for_tenant(&world, "d.test", "two"), 0)
@@ -110,7 +110,7 @@ async fn backoff_starts_when_all_tenants_are_rejected() {
     eventually("held back", || (busy() > 0).then_some(())).await;
     let id = append_for_tenant(&world, "d.test", "four");
     eventually("handed back", || {
-        let state = world.queue.state.lock().unwrap();
+        let state = world.queue.state.lock();
         state.released.contains(&id).then_some(())
     })
     .await;
@@ -141,13 +141,13 @@ async fn waiting_items_do_not_inherit_other_results() {
         let ids = tenants.map(|tenant| append_for_tenant(&world, "d.test", tenant));
         let node = world.node(config).await;
         eventually("settled or handed back", || {
-            let state = world.queue.state.lock().unwrap();
+            let state = world.queue.state.lock();
             let done = state.settled.len() + state.released.len();
             (done >= ids.len()).then_some(())
         })
         .await;
         node.shut_down().await;
-        let state = world.queue.state.lock().unwrap();
+        let state = world.queue.state.lock();
         let (settled, back) = ids.split_at(refused);
         assert_eq!(state.settled.len(), settled.len(), "{line}");
         let is_back = |id| state.released.contains(id);
@@ -170,7 +170,7 @@ async fn message_verdict_resets_setup_rejection_count() {
         world.queue.results(id, 0).await;
     }
     assert_eq!(remote.count("MAIL"), 5);
-    assert!(world.queue.state.lock().unwrap().busy.is_empty());
+    assert!(world.queue.state.lock().busy.is_empty());
     node.shut_down().await;
 }
 
@@ -190,7 +190,7 @@ async fn few_connections(full_at_mail: bool) {
     };
     let remote = world.domain("d.test", slow).await;
     {
-        let mut seen = remote.seen.lock().unwrap();
+        let mut seen = remote.seen.lock();
         (seen.open_allowed, seen.full_at_mail) = (Some(2), full_at_mail);
     }
     let append = |_| world.queue.append("d.test", &["a"], "x\r\n");
@@ -201,9 +201,9 @@ async fn few_connections(full_at_mail: bool) {
         assert_eq!(summarize(&results[0]).0, Verdict::Delivered, "{results:?}");
     }
     assert_eq!(remote.taken().len(), MESSAGES);
-    let refused = remote.seen.lock().unwrap().rejected_connections;
+    let refused = remote.seen.lock().rejected_connections;
     assert!((1..30).contains(&refused), "{refused} connections too many");
-    assert!(world.queue.state.lock().unwrap().busy.is_empty());
+    assert!(world.queue.state.lock().busy.is_empty());
     node.shut_down().await;
 }
 

@@ -29,13 +29,13 @@ fn now_ms() -> u64 {
 fn store(all: &TlsPolicyEnv, domain: &str, hours: u64) {
     let at = now_ms() - hours * HOUR_MS;
     let value = format!("1 {at}\n{}", policy("enforce", &format!("mx.{domain}")));
-    let records = &mut all.world.queue.state.lock().unwrap().records;
+    let records = &mut all.world.queue.state.lock().records;
     records.insert(format!("mta-sts/{domain}").into(), (value.into(), 0));
 }
 
 /// The queue's copy, and when it expires.
 fn stored(all: &TlsPolicyEnv, domain: &str) -> Option<(String, u64)> {
-    let records = &all.world.queue.state.lock().unwrap().records;
+    let records = &all.world.queue.state.lock().records;
     let (value, expires_ms) = records.get(format!("mta-sts/{domain}").as_bytes())?;
     Some((String::from_utf8(value.to_vec()).unwrap(), *expires_ms))
 }
@@ -133,7 +133,7 @@ async fn new_policy_applies_to_mail_queued_for_plaintext() {
     }
     // The item is deferred, or released because the site with the policy is in backoff.
     eventually("the message that waited", || {
-        let state = all.world.queue.state.lock().unwrap();
+        let state = all.world.queue.state.lock();
         (state.released.contains(&waiting) || state.settled.len() == 15).then_some(())
     })
     .await;
@@ -234,10 +234,7 @@ async fn many_messages_cost_one_read_for_each_domain_and_one_fetch() {
         );
     }
     assert_eq!(
-        (
-            host.fetches(),
-            all.world.queue.state.lock().unwrap().record_reads
-        ),
+        (host.fetches(), all.world.queue.state.lock().record_reads),
         (1, 2)
     );
     node.shut_down().await;
@@ -246,7 +243,7 @@ async fn many_messages_cost_one_read_for_each_domain_and_one_fetch() {
 #[tokio::test]
 async fn policy_applies_when_queue_cannot_store_it() {
     let mut all = TlsPolicyEnv::new().await;
-    all.world.queue.state.lock().unwrap().refuses_records = true;
+    all.world.queue.state.lock().refuses_records = true;
     let remote = all.world.domain("a.test", good).await;
     all.publish("a.test", "enforce", "mx.a.test").await;
     let node = all.world.node(all.config()).await;

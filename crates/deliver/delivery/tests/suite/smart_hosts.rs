@@ -36,7 +36,7 @@ async fn mail_whose_author_cannot_be_read_waits_and_takes_no_other_route() {
     let provider = world.remote("one.test", good).await;
     let mx = world.domain("d.test", good).await;
     let node = world.node(world.long_timeout_config()).await;
-    world.queue.state.lock().unwrap().failing_fetches = 1;
+    world.queue.state.lock().failing_fetches = 1;
     let large = format!("{BODY}{}", "a line of a large message\r\n".repeat(40_000));
     let id = world.queue.append("d.test", &["a"], large);
     let results = world.queue.results(id, 0).await;

@@ -144,7 +144,7 @@ async fn next_hop_networks_exempts_only_pool_smart_hosts() {
         assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
         if verdict == Deferred {
             assert!(results[0].text.contains("nextHopNetworks"), "{results:?}");
-            assert_eq!(server.seen.lock().unwrap().connections, 0);
+            assert_eq!(server.seen.lock().connections, 0);
         }
         node.shut_down().await;
     }

@@ -68,7 +68,7 @@ async fn excess_recipients_are_sent_at_once_on_same_connection() {
         assert!(taken.iter().all(|taken| taken.body == BODY.as_bytes()));
         assert_eq!(remote.count("EHLO"), 1);
     }
-    assert_eq!(world.queue.state.lock().unwrap().settled.len(), 6);
+    assert_eq!(world.queue.state.lock().settled.len(), 6);
     node.shut_down().await;
 }
 
@@ -169,7 +169,7 @@ async fn second_transaction_failure_keeps_first_result() {
         assert_eq!(remote.taken().len(), 1, "{case}");
         assert_eq!(other.count("CONNECT"), 0, "{case}");
     }
-    assert!(world.queue.state.lock().unwrap().released.is_empty());
+    assert!(world.queue.state.lock().released.is_empty());
     node.shut_down().await;
 }
 
@@ -216,11 +216,11 @@ async fn fencing_during_second_transaction_settles_first() {
     let node = world.node(config).await;
     let id = world.queue.append("d.test", &["a", "b"], "x\r\n");
     eventually("DATA", || (remote.count("DATA") == 2).then_some(())).await;
-    world.queue.state.lock().unwrap().ignores_sessions = true;
+    world.queue.state.lock().ignores_sessions = true;
     let results = world.queue.results(id, 0).await;
     assert_eq!(summaries(&results), ["Delivered 250", "Deferred 0"]);
     assert_eq!(remote.count("DOT"), 1, "no second one");
-    assert!(world.queue.state.lock().unwrap().released.is_empty());
+    assert!(world.queue.state.lock().released.is_empty());
     node.shut_down().await;
 }
 
@@ -285,5 +285,5 @@ async fn drain_timeout_settles_first_transaction() {
     node.shut_down().await;
     let results = world.queue.results(id, 0).await;
     assert_eq!(summaries(&results), ["Delivered 250", "Deferred 452"]);
-    assert!(world.queue.state.lock().unwrap().released.is_empty());
+    assert!(world.queue.state.lock().released.is_empty());
 }

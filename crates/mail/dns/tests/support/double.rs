@@ -1,12 +1,13 @@
 //! A scripted name server on loopback, over UDP and TCP, that records its queries.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_resolver::proto::op::{Message, MessageType, ResponseCode};
 use hickory_resolver::proto::rr::rdata::{A, AAAA, CNAME, MX, NS, PTR, TLSA, TXT};
 use hickory_resolver::proto::rr::{Name, RData, Record};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
@@ -148,7 +149,7 @@ impl FakeNameServer {
     /// Takes the queries received since the last call, in order, annotated if they used TCP or
     /// EDNS.
     pub fn queries(&self) -> Vec<String> {
-        std::mem::take(&mut self.queries.lock().unwrap())
+        std::mem::take(&mut self.queries.lock())
     }
 }
 
@@ -181,7 +182,7 @@ async fn answer(
         (_, true) => " with EDNS",
         _ => "",
     };
-    queries.lock().unwrap().push(format!("{text}{way}"));
+    queries.lock().push(format!("{text}{way}"));
     let response = script(&text, with_edns)?;
     tokio::time::sleep(response.after).await;
     let mut answer = Message::new(

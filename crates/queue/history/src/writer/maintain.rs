@@ -9,7 +9,6 @@ use crate::format::export::Floor;
 use crate::format::rollup::HOUR_MS;
 use crate::format::segment::{Builder, Segment, is_damage};
 use crate::shard::now_ms;
-use crate::shared::lock;
 
 /// Target size of a merged segment in bytes. Larger segments speed up reports, but merging is done
 /// in memory and delays syncs.
@@ -114,7 +113,7 @@ impl Writer {
     /// Does one merge at most, so that appends and syncs get their turn.
     pub(super) fn merge_one(&mut self) {
         // Retention by size should take only a small part of a shard's history at a time.
-        let shards = lock(&self.shared.shards).len().max(1) as u64;
+        let shards = self.shared.shards.lock().len().max(1) as u64;
         let target = (self.retention.max_bytes / shards / 8).min(MERGE_TARGET_BYTES);
         while let Some(number) = self.grown.pop_first() {
             let shard = self.shared.shard(number);

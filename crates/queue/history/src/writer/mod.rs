@@ -16,7 +16,7 @@ use self::journal::Journal;
 use crate::format::run::Run;
 use crate::format::segment::{Builder, Segment};
 use crate::inbox::{Batch, Job};
-use crate::shared::{Shared, lock};
+use crate::shared::Shared;
 use crate::types::Retention;
 
 /// Size in bytes at which a tail becomes a segment: about 4,000 events, which share two fsyncs.
@@ -53,7 +53,7 @@ impl Writer {
         };
         let records = salvage(&path.join(JOURNAL))?;
         this.journal.size_bytes = records.len() as u64;
-        lock(&this.shared.counters).disk_bytes = this.journal.size_bytes;
+        this.shared.counters.lock().disk_bytes = this.journal.size_bytes;
         for (shard, run) in Run::scan(&records) {
             if let Some(run) = this.unseen(shard, run) {
                 this.push(shard, run);
@@ -80,7 +80,7 @@ impl Writer {
     }
 
     fn process_batch(&mut self, Batch { runs, jobs, .. }: Batch) {
-        let retention = *lock(&self.shared.retention);
+        let retention = *self.shared.retention.lock();
         let limits_changed = std::mem::replace(&mut self.retention, retention) != retention;
         // The inbox has dropped the runs that came before a removal.
         for job in &jobs {
@@ -114,7 +114,7 @@ impl Writer {
             self.expire();
         }
         self.shared.inbox.finish();
-        for listener in lock(&self.shared.listeners).iter() {
+        for listener in self.shared.listeners.lock().iter() {
             changed.iter().copied().for_each(listener);
         }
         if self.journal.size_bytes > self.journal_limit() {
@@ -124,7 +124,7 @@ impl Writer {
             self.journal.rewrite(&self.directory, &self.shared.all());
             self.rewritten = Instant::now();
         }
-        lock(&self.shared.counters).disk_bytes = self.journal.size_bytes;
+        self.shared.counters.lock().disk_bytes = self.journal.size_bytes;
         for job in jobs {
             // A caller that timed out no longer listens.
             match job {
@@ -175,7 +175,7 @@ impl Writer {
                 if run.span.events > 0 || run.span.first > next {
                     changed.insert(shard);
                 }
-                lock(&self.shared.counters).appended += run.span.events;
+                self.shared.counters.lock().appended += run.span.events;
                 run.write(shard, &mut records);
                 self.push(shard, run);
             }
@@ -233,7 +233,7 @@ impl Writer {
         let written = self.write_runs(number, &shard.tail);
         if let Err(error) = &written {
             tracing::warn!(shard = number, events = span.events, %error, "the history has a gap because a write failed; check the disk");
-            lock(&self.shared.counters).lost_to_write_errors += span.events;
+            self.shared.counters.lock().lost_to_write_errors += span.events;
         }
         self.shared.update(number, |shard| {
             shard.tail.clear();
@@ -260,7 +260,7 @@ impl Writer {
     }
 
     fn remove(&mut self, number: u32) {
-        let removed = lock(&self.shared.shards).remove(&number);
+        let removed = self.shared.shards.lock().remove(&number);
         if let Some(shard) = removed {
             shard.segments.iter().for_each(|segment| segment.retire());
             self.directory.remove_floor(number, shard.floor);

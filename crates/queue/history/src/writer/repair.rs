@@ -10,7 +10,6 @@ use crate::format::export::{Floor, Import};
 use crate::format::frame::{self, Tag};
 use crate::format::run::Run;
 use crate::format::segment::{Builder, Segment};
-use crate::shared::lock;
 
 impl Writer {
     /// Replaces a damaged segment with segments of its intact blocks. Filters and rollups are
@@ -48,7 +47,7 @@ impl Writer {
             .events
             .saturating_sub(saved.iter().map(|segment| segment.span.events).sum());
         tracing::warn!(file = %segment.path.display(), lost, "a history file was damaged, and its readable events were kept; check the disk");
-        lock(&self.shared.counters).lost_to_damage += lost;
+        self.shared.counters.lock().lost_to_damage += lost;
         self.shared.update(shard, |shard| {
             shard.replace(std::slice::from_ref(&segment), saved);
             shard.record_gap_cause(span.first..=span.last, "a file was damaged");
@@ -74,7 +73,7 @@ impl Writer {
             self.raise_floor(number, floor);
         }
         let (entries, events) = self.fill(number, &import.runs)?;
-        lock(&self.shared.counters).imported += events;
+        self.shared.counters.lock().imported += events;
         Ok(expired + entries)
     }
 

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use events::{Event, Kind, Reason};
 use history::Store;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::Status;
 
@@ -196,7 +197,7 @@ impl History {
     /// Returns false if a query still uses it. Blocking.
     pub fn close(&self) -> bool {
         let store = std::mem::replace(
-            &mut *lock(&self.store),
+            &mut *self.store.lock(),
             Err("the queue node is stopping".into()),
         );
         for sender in &self.changes {
@@ -213,11 +214,11 @@ impl History {
 
     /// The result must not be held across an `await`, because [`History::close`] waits for it.
     pub(crate) fn store(&self) -> Result<Arc<Store>, Status> {
-        lock(&self.store).clone().map_err(Status::unavailable)
+        self.store.lock().clone().map_err(Status::unavailable)
     }
 
     pub(crate) fn hosted(&self) -> MutexGuard<'_, BTreeSet<u32>> {
-        lock(&self.hosted)
+        self.hosted.lock()
     }
 
     /// Runs `work` on the store in a blocking thread, limited by the `threads` semaphore.
@@ -250,8 +251,4 @@ impl History {
             ))),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

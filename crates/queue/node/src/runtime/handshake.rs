@@ -6,10 +6,11 @@
 mod roster;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use proto::v1;
 use queue::control::NodeRow;
 use rpc::grpc::peer_client::PeerClient;
@@ -88,17 +89,11 @@ fn machine(config: &Config) -> String {
 impl SeenNodes {
     /// Returns all nodes' information by ID.
     pub fn rows(&self) -> BTreeMap<u64, NodeRow> {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.lock().clone()
     }
 
     fn insert(&self, node: u64, row: NodeRow) {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(node, row);
+        self.0.lock().insert(node, row);
     }
 }
 
@@ -411,7 +406,7 @@ impl Handshake {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 }
 

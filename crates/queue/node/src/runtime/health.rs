@@ -1,7 +1,8 @@
 //! A replica node's health and stop reason.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use replica::collect::SpaceUsage;
 use tokio::sync::watch;
 use wal::DiskUsage;
@@ -134,22 +135,22 @@ impl Health {
 
     /// Sets the disk usage measured by the log thread.
     pub fn set_disk(&self, disk: DiskUsage) {
-        *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = disk;
+        *self.disk.lock() = disk;
     }
 
     /// Sets the space usage measured by the garbage collector.
     pub fn set_space(&self, space: SpaceUsage) {
-        *self.space.lock().unwrap_or_else(PoisonError::into_inner) = space;
+        *self.space.lock() = space;
     }
 
     /// Returns the space usage last measured by the garbage collector.
     pub fn space(&self) -> SpaceUsage {
-        *self.space.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.space.lock()
     }
 
     /// Returns the disk usage last measured by the log thread.
     pub fn disk(&self) -> DiskUsage {
-        *self.disk.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.disk.lock()
     }
 }
 

@@ -11,11 +11,12 @@ mod repair;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use message::Digester;
+use parking_lot::{Mutex, MutexGuard};
 use proto::v1;
 use rpc::grpc::peer_client::PeerClient;
 use tokio::sync::{Notify, Semaphore};
@@ -304,11 +305,7 @@ impl BodyRepairer {
     /// Connects at the first request, and again by itself.
     fn channel(&self, node: u64, address: &str) -> Result<Channel, String> {
         let key = (node, address.to_owned());
-        let mut channels = self
-            .inner
-            .channels
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.inner.channels.lock();
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
@@ -321,10 +318,7 @@ impl BodyRepairer {
     }
 
     fn damaged(&self) -> MutexGuard<'_, BTreeMap<(u32, u64), Location>> {
-        self.inner
-            .damaged
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.inner.damaged.lock()
     }
 }
 

@@ -1,8 +1,8 @@
 //! Summary of the durable state, shared with threads other than the apply thread.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use queue::control::group_of;
 
 use super::bodies::SegmentLiveData;
@@ -23,7 +23,7 @@ impl DurableSummary {
     /// Locks the state, ignoring poisoning. Updates are simple assignments, so a panic cannot leave
     /// it inconsistent.
     pub(super) fn lock(shared: &Mutex<DurableSummary>) -> MutexGuard<'_, DurableSummary> {
-        shared.lock().unwrap_or_else(PoisonError::into_inner)
+        shared.lock()
     }
 
     /// Returns the key prefix of a group's rows.

@@ -1,9 +1,10 @@
 //! Body locations as of the last durable flush, for the garbage collector and for readers whose
 //! segment was recycled.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use fjall::Keyspace;
+use parking_lot::Mutex;
 use wal::Location;
 
 use super::StoreError;

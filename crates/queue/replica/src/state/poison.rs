@@ -8,7 +8,7 @@
 //! A record names no database, so the cause is kept for the process; a fatal failure of any store
 //! ends the process anyway.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use super::StoreError;
 
@@ -32,7 +32,7 @@ struct Cause(Mutex<Option<StoreError>>);
 
 impl Cause {
     fn note(&self, message: &str) {
-        let mut cause = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cause = self.0.lock();
         let poisons = POISONING.iter().any(|start| message.starts_with(start));
         if poisons && !matches!(*cause, Some(StoreError::Fatal(_))) {
             *cause = Some(match NO_SPACE.iter().any(|kind| message.contains(kind)) {
@@ -43,10 +43,7 @@ impl Cause {
     }
 
     fn get(&self) -> Option<StoreError> {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.lock().clone()
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::collections::HashSet;
 use std::hash::{BuildHasherDefault, Hasher};
-use std::sync::{Mutex, PoisonError};
 
 use message::Ulid;
+use parking_lot::Mutex;
 
 use super::StoreError;
 
@@ -40,7 +40,7 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn fail(&self, error: StoreError) {
-        let mut first = self.error.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut first = self.error.lock();
         if first.is_none() {
             tracing::error!(%error, "cannot read the metadata store");
             *first = Some(error);
@@ -48,30 +48,18 @@ impl Shared {
     }
 
     pub(super) fn error(&self) -> Option<StoreError> {
-        self.error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.error.lock().clone()
     }
 
     pub(super) fn is_new_message(&self, message: &Ulid) -> bool {
-        self.born
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .contains(message)
+        self.born.lock().contains(message)
     }
 
     pub(super) fn mark_new_message(&self, message: Ulid) {
-        self.born
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(message);
+        self.born.lock().insert(message);
     }
 
     pub(super) fn clear_new_messages(&self) {
-        self.born
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clear();
+        self.born.lock().clear();
     }
 }

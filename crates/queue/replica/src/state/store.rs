@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use fjall::{CompressionType, Database, Keyspace, OwnedWriteBatch};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::bodies::SegmentLiveData;
 use super::codec::{self, put_number};

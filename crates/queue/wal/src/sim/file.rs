@@ -2,7 +2,8 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::MutexGuard;
+
+use parking_lot::MutexGuard;
 
 use super::super::DiskFile;
 use super::{DiskState, SimDisk};

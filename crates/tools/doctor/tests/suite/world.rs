@@ -2,11 +2,12 @@
 //! helper that applies proposed fixes.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use delivery::TlsClients;
 use dns::Resolver;
 use doctor::{Doctor, Finding, Selector, Subject};
+use parking_lot::Mutex;
 use resource::dkim::PublicKey;
 use rustls::ServerConfig;
 use rustls::pki_types::PrivateKeyDer;
@@ -122,7 +123,7 @@ impl World {
     }
 
     pub fn serve(&self, policy: Option<&str>) {
-        *self.policy.lock().unwrap() = policy.map(str::to_owned);
+        *self.policy.lock() = policy.map(str::to_owned);
     }
 
     /// Publishes the zones and runs the checks with an empty DNS cache.
@@ -176,7 +177,7 @@ async fn serve(listener: TcpListener, tls: TlsAcceptor, policy: Arc<Mutex<Option
         while !request.ends_with("\r\n\r\n") {
             assert_ne!(stream.read_line(&mut request).await.unwrap(), 0);
         }
-        let policy = policy.lock().unwrap().clone();
+        let policy = policy.lock().clone();
         let status = policy.as_ref().map_or("404 Not Found", |_| "200 OK");
         let body = policy.unwrap_or_default();
         let answer = format!(

@@ -2,8 +2,9 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -51,7 +52,7 @@ impl Milter {
     }
 
     pub fn transcripts(&self) -> Vec<String> {
-        self.transcripts.lock().unwrap().clone()
+        self.transcripts.lock().clone()
     }
 }
 
@@ -80,7 +81,7 @@ async fn serve(
             b'D' | b'A' => Vec::new(),
             b'Q' => return Ok(()),
             b'E' => {
-                transcripts.lock().unwrap().push(transcript.clone());
+                transcripts.lock().push(transcript.clone());
                 decide(&transcript, body_bytes)
             }
             _ => vec![b"c".into()],

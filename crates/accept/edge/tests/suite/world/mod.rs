@@ -4,13 +4,14 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use edge::{Config, Edge};
 use fake_queue::{FakeQueue, Reaction, append_answer};
 use message::{Digest, Ulid};
+use parking_lot::Mutex;
 use proto::ulid;
 use proto::v1::append_request::What;
 use proto::v1::*;
@@ -60,17 +61,11 @@ pub struct Store {
 
 impl Store {
     pub fn messages(&self) -> Vec<(MessageFacts, Bytes)> {
-        self.contents.lock().unwrap().messages.clone()
+        self.contents.lock().messages.clone()
     }
 
     pub fn chunk_counts(&self) -> Vec<usize> {
-        self.contents
-            .lock()
-            .unwrap()
-            .chunks
-            .values()
-            .map(Vec::len)
-            .collect()
+        self.contents.lock().chunks.values().map(Vec::len).collect()
     }
 
     /// Handles an append request. Returns `None` to never respond.
@@ -79,7 +74,7 @@ impl Store {
             What::Append(append) => append,
             What::Abandon(abandon) => {
                 let id = ulid(&abandon.message).unwrap();
-                self.contents.lock().unwrap().chunks.remove(&id);
+                self.contents.lock().chunks.remove(&id);
                 return Some(AppendOutcome::UploadGone);
             }
             What::Chunk(chunk) => {
@@ -87,7 +82,7 @@ impl Store {
                     return Some(AppendOutcome::UploadGone);
                 }
                 let id = ulid(&chunk.message).unwrap();
-                let mut contents = self.contents.lock().unwrap();
+                let mut contents = self.contents.lock();
                 let chunks = contents.chunks.entry(id).or_default();
                 assert_eq!(chunks.len(), chunk.seq as usize, "chunks come in order");
                 assert!(chunk.data.len() <= edge::CHUNK_BYTES_MAX);
@@ -112,7 +107,7 @@ impl Store {
             }
             _ => {}
         }
-        let mut contents = self.contents.lock().unwrap();
+        let mut contents = self.contents.lock();
         let head = facts.head.as_ref().map_or(0, |head| head.size as usize);
         assert!(append.body.len() <= edge::CHUNK_BYTES_MAX);
         let body = match facts.chunks {

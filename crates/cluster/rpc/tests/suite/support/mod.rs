@@ -1,13 +1,14 @@
 //! A scripted queue node for client tests, using real mutual TLS on loopback.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 pub use fake_queue::listen;
 use fake_queue::{FakeQueue, Reaction, ResponseStream, append_answer, settle_answer};
 use futures::StreamExt;
+use parking_lot::Mutex;
 use proto::v1::append_request::What;
 use proto::v1::*;
 use proto::{Ulid, ulid, ulid_bytes};
@@ -83,7 +84,6 @@ impl Node {
     pub fn times_seen(&self, message: Ulid) -> usize {
         self.seen
             .lock()
-            .unwrap()
             .iter()
             .filter(|seen| **seen == message)
             .count()
@@ -151,7 +151,7 @@ pub fn start_on(
 impl ScriptedQueue {
     fn next_action(&self, message: &[u8]) -> ScriptAction {
         let message = ulid(message).unwrap();
-        let mut seen = self.seen.lock().unwrap();
+        let mut seen = self.seen.lock();
         let nth = seen.iter().filter(|seen| **seen == message).count();
         seen.push(message);
         drop(seen);

@@ -1,8 +1,8 @@
 //! The server side of SMTP AUTH, with test-defined accounts.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use sasl::server::{Exchange, Login, Step};
 use sasl::{Mechanism, SALT_BYTES, Verifier, line};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
@@ -79,14 +79,14 @@ pub async fn handle_auth<S: AsyncRead + AsyncWrite + Unpin>(
                 exchange.response(&line::decode(&response)?).ok()?
             }
             Step::Ask(Login::Verifiers { username }) => {
-                let seen = seen.lock().unwrap();
+                let seen = seen.lock();
                 let password = seen.accounts.secrets.get(username.as_str()).cloned();
                 let verifier =
                     Verifier::from_password(&password.unwrap_or_default(), [7; SALT_BYTES]);
                 exchange.verifiers(vec![verifier], "r3mote")
             }
             Step::Ask(login) => {
-                let accounts = &mut seen.lock().unwrap().accounts;
+                let accounts = &mut seen.lock().accounts;
                 let good = accounts.good(&login) && accounts.unusable != Some(mechanism);
                 authenticated_user = login.username().to_owned();
                 accounts

@@ -1,10 +1,11 @@
 //! A test environment for TLS policies: a trusted CA, MTA-STS policy hosts, and a queue that stores
 //! records.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use delivery::Config;
 use dns::Answer;
+use parking_lot::Mutex;
 use proto::v1::{RecipientResult, Verdict};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -137,19 +138,19 @@ impl TlsPolicyEnv {
 
 impl PolicyHost {
     pub fn set_response(&self, answer: &str) {
-        *self.answer.lock().unwrap() = answer.into();
+        *self.answer.lock() = answer.into();
     }
 
     pub fn fetches(&self) -> usize {
-        self.requests.lock().unwrap().len()
+        self.requests.lock().len()
     }
 
     async fn serve(self, acceptor: TlsAcceptor, socket: TcpStream) -> Option<()> {
         let mut stream = BufReader::new(acceptor.accept(socket).await.ok()?);
         let mut request = String::new();
         while stream.read_line(&mut request).await.ok()? > 2 {}
-        self.requests.lock().unwrap().push(request);
-        let answer = self.answer.lock().unwrap().clone();
+        self.requests.lock().push(request);
+        let answer = self.answer.lock().clone();
         stream.write_all(answer.as_bytes()).await.ok()?;
         stream.shutdown().await.ok()
     }

@@ -2,11 +2,12 @@
 //! keepalives unless muted, and records settles.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use fake_queue::{Reaction, ResponseStream, settle_answer};
 use message::{Digest, Ulid};
+use parking_lot::Mutex;
 use proto::ulid;
 use proto::v1::lease_event::What;
 use proto::v1::lease_request::What as Asked;
@@ -121,7 +122,7 @@ impl FakeQueue {
             recipients: recipients.collect(),
             ..Default::default()
         };
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         if body.len() <= 1 << 20 {
             handout.body = body;
         } else {
@@ -140,7 +141,7 @@ impl FakeQueue {
 
     pub async fn settle(&self, id: Ulid, nth: usize) -> SettleRequest {
         eventually("settled", || {
-            let state = self.state.lock().unwrap();
+            let state = self.state.lock();
             let mut settled = state
                 .settled
                 .iter()
@@ -152,7 +153,7 @@ impl FakeQueue {
 
     /// Leases the item again, as if its retry time had come.
     pub fn requeue(&self, id: Ulid) {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         let (handout, _) = state.leased[&id].clone();
         state.waiting.push_back(handout);
         state.hand_out();
@@ -160,7 +161,7 @@ impl FakeQueue {
 
     /// Hands the item out for its next attempt, without the recipients that have a final result.
     pub fn retry_deferred(&self, id: Ulid, results: &[RecipientResult]) {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         let (mut handout, _) = state.leased[&id].clone();
         let deferred = results
             .iter()
@@ -176,7 +177,7 @@ impl FakeQueue {
 
     /// Breaks the Lease stream.
     pub fn break_stream(&self) {
-        if let Some(stream) = self.state.lock().unwrap().stream.take() {
+        if let Some(stream) = self.state.lock().stream.take() {
             let _ = stream.send(Err(Status::unavailable("the test breaks the stream")));
         }
     }
@@ -292,21 +293,21 @@ impl fake_queue::Script for QueueScript {
         };
         let (to, events) = mpsc::unbounded_channel();
         {
-            let mut state = self.0.lock().unwrap();
+            let mut state = self.0.lock();
             (state.stream, state.credit) = (Some(to), 0);
             state.handle_frame(first);
         }
         let state = self.0.clone();
         tokio::spawn(async move {
             while let Ok(Some(frame)) = frames.message().await {
-                state.lock().unwrap().handle_frame(frame);
+                state.lock().handle_frame(frame);
             }
         });
         Ok(Box::pin(UnboundedReceiverStream::new(events)))
     }
 
     fn settle(&self, request: SettleRequest) -> Reaction<SettleAnswer> {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         if state.ignores_settles {
             return Reaction::Nothing;
         }
@@ -321,7 +322,7 @@ impl fake_queue::Script for QueueScript {
         &self,
         asked: ReserveRecipientsRequest,
     ) -> Result<ReserveRecipientsResponse, Status> {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         let reserved = state.reserved.entry(asked.account).or_default();
         let granted = asked.wanted.min(asked.limit - *reserved);
         *reserved += granted;
@@ -333,7 +334,7 @@ impl fake_queue::Script for QueueScript {
     }
 
     fn get_records(&self, asked: GetRecordsRequest) -> Result<GetRecordsResponse, Status> {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         if state.refuses_records {
             return Err(Status::permission_denied("the test refuses records"));
         }
@@ -355,7 +356,7 @@ impl fake_queue::Script for QueueScript {
     }
 
     fn write_records(&self, asked: WriteRecordsRequest) -> Result<WriteRecordsResponse, Status> {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         if state.refuses_records {
             return Err(Status::permission_denied("the test refuses records"));
         }
@@ -371,7 +372,7 @@ impl fake_queue::Script for QueueScript {
     }
 
     fn fetch(&self, asked: FetchRequest) -> Result<FetchResponse, Status> {
-        let mut state = self.0.lock().unwrap();
+        let mut state = self.0.lock();
         state.fetches += 1;
         if state.failing_fetches > 0 {
             state.failing_fetches -= 1;

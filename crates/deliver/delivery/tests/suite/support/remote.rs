@@ -1,8 +1,9 @@
 //! A scripted SMTP server that acts as a next hop.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -113,14 +114,14 @@ impl Remote {
                 let remote = accepting.clone();
                 tokio::spawn(async move {
                     let number = {
-                        let mut seen = remote.seen.lock().unwrap();
+                        let mut seen = remote.seen.lock();
                         seen.connections += 1;
                         seen.open += 1;
                         seen.open_max = seen.open_max.max(seen.open);
                         seen.connections - 1
                     };
                     remote.serve_connection(socket, number).await;
-                    remote.seen.lock().unwrap().open -= 1;
+                    remote.seen.lock().open -= 1;
                 });
             }
         });
@@ -128,13 +129,12 @@ impl Remote {
     }
 
     pub fn taken(&self) -> Vec<AcceptedMessage> {
-        self.seen.lock().unwrap().taken.clone()
+        self.seen.lock().taken.clone()
     }
 
     pub fn count(&self, verb: &str) -> usize {
         self.seen
             .lock()
-            .unwrap()
             .verbs
             .iter()
             .filter(|seen| *seen == verb)
@@ -150,7 +150,7 @@ impl Remote {
         socket: &mut BufReader<S>,
     ) -> Option<bool> {
         let nth = {
-            let mut seen = self.seen.lock().unwrap();
+            let mut seen = self.seen.lock();
             let nth = seen.verbs.iter().filter(|seen| *seen == verb).count();
             seen.verbs.push(verb.into());
             nth
@@ -180,14 +180,14 @@ impl Remote {
 
     /// The refusal of [`RemoteState::rules`], or else `good`.
     fn reply_for(&self, verb: &str, taken: &AcceptedMessage, good: &'static str) -> &'static str {
-        let seen = self.seen.lock().unwrap();
+        let seen = self.seen.lock();
         let refusal = seen.rules.as_ref().and_then(|rules| rules(verb, taken));
         refusal.unwrap_or(good)
     }
 
     /// Returns whether the connection limit is exceeded, and counts the rejection.
     fn is_full(&self) -> bool {
-        let mut seen = self.seen.lock().unwrap();
+        let mut seen = self.seen.lock();
         let full = seen.open_allowed.is_some_and(|most| seen.open > most);
         seen.rejected_connections += usize::from(full);
         full
@@ -196,7 +196,7 @@ impl Remote {
     async fn serve_connection(&self, socket: TcpStream, connection: usize) -> Option<()> {
         let mut socket = BufReader::new(socket);
         let full = self.is_full();
-        let at_mail = self.seen.lock().unwrap().full_at_mail;
+        let at_mail = self.seen.lock().full_at_mail;
         if full && !at_mail {
             let line = b"421 4.7.0 too many connections\r\n";
             socket.get_mut().write_all(line).await.ok()?;
@@ -233,7 +233,7 @@ impl Remote {
         tls: bool,
         full: bool,
     ) -> Option<BufReader<S>> {
-        let auth = self.seen.lock().unwrap().accounts.offer();
+        let auth = self.seen.lock().accounts.offer();
         let offer = match self.tls.is_some() && !tls {
             true => "250-remote.test\r\n250-PIPELINING\r\n250-STARTTLS\r\n250 8BITMIME".into(),
             false => format!("250-remote.test\r\n{auth}250-PIPELINING\r\n250 8BITMIME"),
@@ -256,7 +256,7 @@ impl Remote {
             if socket.read_line(&mut line).await.ok()? == 0 {
                 return None;
             }
-            if self.seen.lock().unwrap().drops_pipelined {
+            if self.seen.lock().drops_pipelined {
                 let more = socket.buffer().len();
                 socket.consume(more);
             }
@@ -270,7 +270,7 @@ impl Remote {
                     self.act("LHLO", &offer, &mut socket).await?;
                 }
                 "AUTH" => {
-                    self.seen.lock().unwrap().verbs.push("AUTH".into());
+                    self.seen.lock().verbs.push("AUTH".into());
                     username = login::handle_auth(&self.seen, line, &mut socket).await?;
                 }
                 "STARTTLS" => {
@@ -283,7 +283,7 @@ impl Remote {
                     let line = b"450 4.7.1 too many concurrent connections\r\n";
                     socket.get_mut().write_all(line).await.ok()?;
                 }
-                "MAIL" if brought && self.seen.lock().unwrap().one_message_per_connection => {
+                "MAIL" if brought && self.seen.lock().one_message_per_connection => {
                     taken = empty();
                     let line = b"503 5.5.1 nested MAIL command\r\n";
                     socket.get_mut().write_all(line).await.ok()?;
@@ -335,9 +335,9 @@ impl Remote {
                                 }
                             }
                             taken.to = to;
-                            self.seen.lock().unwrap().taken.push(taken.clone());
+                            self.seen.lock().taken.push(taken.clone());
                         } else if self.act("DOT", reply, &mut socket).await? {
-                            self.seen.lock().unwrap().taken.push(taken.clone());
+                            self.seen.lock().taken.push(taken.clone());
                             brought = true;
                         }
                     }
@@ -348,7 +348,7 @@ impl Remote {
                     taken.body.append(&mut chunk);
                     let is_taken = self.act("BDAT", "250 2.0.0 taken", &mut socket).await?;
                     if is_taken && line.ends_with(" LAST") {
-                        self.seen.lock().unwrap().taken.push(taken.clone());
+                        self.seen.lock().taken.push(taken.clone());
                     }
                 }
                 "QUIT" => {

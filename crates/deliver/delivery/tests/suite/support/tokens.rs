@@ -1,7 +1,8 @@
 //! A scripted OAuth token endpoint on loopback.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
@@ -40,7 +41,7 @@ impl Endpoint {
         let (state, acceptor) = (endpoint.state.clone(), certificate.acceptor());
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
-                state.lock().unwrap().connections += 1;
+                state.lock().connections += 1;
                 tokio::spawn(answer(state.clone(), acceptor.clone(), socket));
             }
         });
@@ -54,12 +55,12 @@ impl Endpoint {
     }
 
     pub fn set_response(&self, status: &'static str, body: &str) {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         (state.status, state.body) = (status, body.into());
     }
 
     pub fn requests(&self) -> Vec<String> {
-        self.state.lock().unwrap().requests.clone()
+        self.state.lock().requests.clone()
     }
 }
 
@@ -84,7 +85,7 @@ async fn answer(
     let mut form = vec![0; length];
     stream.read_exact(&mut form).await.ok()?;
     let answer = {
-        let mut state = state.lock().unwrap();
+        let mut state = state.lock();
         state.requests.push(String::from_utf8(form).unwrap());
         let (status, body) = (state.status, &state.body);
         let length = body.len();

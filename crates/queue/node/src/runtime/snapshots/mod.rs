@@ -9,9 +9,10 @@ mod receive;
 mod send;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use raft::eraftpb::Message;
 use tokio_util::sync::CancellationToken;
 
@@ -103,13 +104,11 @@ impl Snapshots {
     }
 
     fn outgoing(&self) -> MutexGuard<'_, BTreeMap<u64, Outgoing>> {
-        let lock = self.0.outgoing.lock();
-        lock.unwrap_or_else(PoisonError::into_inner)
+        self.0.outgoing.lock()
     }
 
     fn incoming(&self) -> MutexGuard<'_, BTreeMap<u32, Incoming>> {
-        let lock = self.0.incoming.lock();
-        lock.unwrap_or_else(PoisonError::into_inner)
+        self.0.incoming.lock()
     }
 
     fn notify_raft(&self, group: u32, input: SnapshotInput) {

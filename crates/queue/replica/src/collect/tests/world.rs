@@ -2,9 +2,10 @@
 //! Raft.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use queue::ClusterId;
 use wal::{
     Entry, EntryKind, Location, Log, LogConfig, LogReader, LogWriter, Segments, SimDisk,
@@ -24,13 +25,13 @@ pub struct DurableRows(Mutex<Rows>);
 
 impl DurableRows {
     fn rows(&self) -> Rows {
-        self.0.lock().expect("no test panics with it").clone()
+        self.0.lock().clone()
     }
 }
 
 impl BodyIndex for DurableRows {
     fn locate(&self, group: u32, index: u64) -> Result<Option<Location>, StoreError> {
-        let rows = self.0.lock().expect("no test panics with it");
+        let rows = self.0.lock();
         Ok(rows.get(&(group, index)).copied())
     }
 
@@ -43,7 +44,7 @@ impl BodyIndex for DurableRows {
         from: (u32, u64),
         limit: usize,
     ) -> Result<Vec<(u32, u64, Location)>, StoreError> {
-        let rows = self.0.lock().expect("no test panics with it");
+        let rows = self.0.lock();
         let from = rows.range(from..).take(limit);
         Ok(from.map(|((g, i), at)| (*g, *i, *at)).collect())
     }
@@ -251,7 +252,7 @@ impl World {
 
     /// A flush, and then everything that it allows: truncation, pins, release, new spares.
     pub fn flush(&mut self) {
-        *self.durable.0.lock().expect("no test panics with it") = self.rows.clone();
+        *self.durable.0.lock() = self.rows.clone();
         let live = self.live();
         for pin in std::mem::take(&mut self.waiting) {
             self.segments.unpin(pin);
