@@ -84,11 +84,11 @@ fn wire_types(root: &Path) -> Result<Vec<GeneratedFile>> {
     let code = fs::read_to_string(out.path().join("postroad.v1.rs"))?;
     let (messages, services) = split_services(&code);
     Ok(vec![
-        Generated {
+        GeneratedFile {
             path: "proto/src/gen/postroad.v1.rs".into(),
             text: messages,
         },
-        Generated {
+        GeneratedFile {
             path: "crates/cluster/rpc/src/gen/postroad.v1.rs".into(),
             text: services,
         },

@@ -9,7 +9,7 @@ use tonic::{Code, Response, Status};
 use super::HistoryClient;
 use crate::client::{CallError, Channel, REQUEST_DEADLINE, describe_status, is_permanent};
 use proto::v1;
-use rpc::grpc::history_client::HistoryClient as Stub;
+use crate::grpc::history_client::HistoryClient as Stub;
 
 /// Maximum response size in bytes. Fits a report of 200,000 long rows.
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
