@@ -148,7 +148,7 @@ const FORMATS: [(&str, &str, &str); 6] = [
         "state machine",
     ),
     (
-        "crates/deliver/delivery/src/journal.rs",
+        "crates/deliver/delivery/src/outcome/journal/mod.rs",
         r"postroad-sent\x00\x00\x0",
         "journal",
     ),

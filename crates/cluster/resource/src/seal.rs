@@ -63,7 +63,7 @@ impl<'a> SealContext<'a> {
 
     /// Encodes the context. Each part is length-prefixed, so different contexts never encode the
     /// same.
-    fn to_aad(&self) -> Vec<u8> {
+    fn associated_data(&self) -> Vec<u8> {
         let mut out = self.cluster_id.to_vec();
         let parts = match &self.place {
             SecretId::Key(parts) => &parts[..],
@@ -260,7 +260,7 @@ impl SealingKey {
 
     /// Seals a secret.
     pub fn seal(&self, bound: SealContext<'_>, secret: &[u8]) -> Sealed {
-        let aad = bound.to_aad();
+        let aad = bound.associated_data();
         let mut mac = hmac::Context::with_key(&self.nonce);
         mac.update(&aad);
         mac.update(secret);
@@ -287,7 +287,7 @@ impl SealingKey {
         let mut buffer = sealed.sealed.to_vec();
         let plain = self
             .aead()
-            .open_in_place(nonce, Aad::from(bound.to_aad()), &mut buffer)
+            .open_in_place(nonce, Aad::from(bound.associated_data()), &mut buffer)
             .ok()?;
         Some(plain.to_vec())
     }

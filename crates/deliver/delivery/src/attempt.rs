@@ -12,12 +12,12 @@ use message::{Envelope, Mailbox, Reply, ReversePath};
 use proto::v1;
 use smtp::client::{Failure, FailureScope, Outcome, RecipientOutcome, Stage, Transaction, Verdict};
 
-use crate::batch;
-use crate::reach::{self, Redirect};
-use crate::reason;
+use crate::connect::batch;
+use crate::connect::tls;
+use crate::content::signature::Signature;
+use crate::intake::restrictions::{self, Redirect};
+use crate::outcome::reason;
 use crate::route::{Hop, NoRoute};
-use crate::signature::Signature;
-use crate::tls;
 
 /// Maximum bytes of reply text sent to the queue (`log.proto`).
 pub(crate) const TEXT_BYTES_MAX: usize = 512;
@@ -263,7 +263,10 @@ impl DeliveryItem {
             token,
             session,
             release: false,
-            results: reach::annotate(self.redirect.as_ref(), reason::classify_remaining(results)),
+            results: restrictions::annotate(
+                self.redirect.as_ref(),
+                reason::classify_remaining(results),
+            ),
         }
     }
 }

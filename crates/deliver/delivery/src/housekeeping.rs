@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::connections::Connections;
 use crate::limits::Limits;
-use crate::next_hops::NextHops;
-use crate::outcomes::Outcomes;
-use crate::site::SiteCache;
-use crate::sts::Policies;
+use crate::limits::connections::Connections;
+use crate::outcome::Outcomes;
+use crate::route::next_hops::NextHops;
+use crate::route::site::SiteCache;
+use crate::route::sts::Policies;
 
 /// An idle next hop is evicted after this long, along with its learned window.
 const EVICT_AFTER: Duration = Duration::from_secs(900);

@@ -13,63 +13,22 @@
 //! ```
 
 mod attempt;
-mod batch;
-mod body;
 mod clock;
 mod config;
-mod configured;
-mod connection;
-mod connections;
-mod credentials;
-mod declared;
-mod demands;
+mod connect;
+mod content;
 mod describe;
-mod dispatch;
-mod dkim;
-mod family;
-mod follow;
-mod form;
-mod guard;
-mod habits;
-mod header_edit;
-mod hello;
 mod housekeeping;
 pub mod http;
 mod intake;
-mod io_error;
-mod journal;
-mod leases;
 mod lifecycle;
 mod limits;
-mod login;
-mod lookup;
-mod next_hop;
-mod next_hops;
+mod live_config;
 mod node;
 mod notice;
-mod null_sender;
-mod oauth;
-mod outcome_log;
-mod outcomes;
-mod pacer;
-mod parking;
-mod quota;
-mod reach;
-mod reason;
-mod resolve;
-mod returned;
+mod outcome;
+mod reload;
 mod route;
-mod sender;
-mod settle;
-mod signature;
-mod site;
-pub mod sts;
-mod suppress;
-mod suspects;
-mod tls;
-mod tls_failure;
-mod window;
-mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,19 +41,20 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub use config::{Config, IDLE_DEFAULT, SMTP_PORT};
-pub use credentials::{Credential, Credentials};
+pub use connect::credentials::{Credential, Credentials};
+pub use connect::tls::{CaError, CertificateRejection, TlsClients};
+pub use content::dkim::{Algorithm, MissingKey, SigningKey, SigningKeys, watch_keys};
 pub use describe::{COUNTERS, describe_metrics, report_unusable_keys};
-pub use dkim::{Algorithm, MissingKey, SigningKey, SigningKeys, watch_keys};
-pub use journal::{Directory, Error as JournalError, Journal, JournalStorage, Replay};
-pub use tls::{CaError, CertificateRejection, TlsClients};
+pub use outcome::journal::{Directory, Error as JournalError, Journal, JournalStorage, Replay};
+pub use route::sts;
 
-use crate::configured::LiveConfig;
-use crate::dispatch::Dispatcher;
-use crate::dkim::Signatures;
+use crate::connect::login::Logins;
+use crate::connect::tls::{NextHopTls, Trust};
+use crate::content::dkim::Signatures;
 use crate::lifecycle::Lifecycle;
-use crate::login::Logins;
-use crate::outcomes::Outcomes;
-use crate::tls::{NextHopTls, Trust};
+use crate::live_config::LiveConfig;
+use crate::outcome::Outcomes;
+use crate::route::dispatch::Dispatcher;
 use lease::Leases;
 
 /// How long shutdown waits for final releases and settles after the drain timeout.
@@ -153,7 +113,7 @@ pub async fn run(
         state_machine: proto::version::STATE_MACHINE,
     };
     let mut leases = Leases::new(config.keepalive_interval, lease::LEASED_ITEMS_MAX);
-    let (suspects, crashed_on) = suspects::Suspects::open(&config.data_dir, &hello.boot_id);
+    let (suspects, crashed_on) = intake::suspects::Suspects::open(&config.data_dir, &hello.boot_id);
     if let Some(message) = crashed_on {
         leases.report_crash(message);
     }
@@ -177,7 +137,7 @@ pub async fn run(
     } = node::start(inputs, &over);
     let (outcomes, dispatcher) = (leasing.outcomes.clone(), leasing.dispatcher.clone());
     replayed(&outcomes, &mut leases, replay);
-    let leasing = leases::run(leasing, leases, hello, notices, ready.clone(), over.clone());
+    let leasing = intake::leases::run(leasing, leases, hello, notices, ready.clone(), over.clone());
     tokio::spawn(async move {
         let _ = tokio::time::timeout(INITIAL_PAUSES_TIMEOUT, knows_pauses.wait_for(|is| *is)).await;
         leasing.await;

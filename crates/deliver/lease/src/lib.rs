@@ -1,5 +1,5 @@
 //! The lease side of a delivery node: which lease session to open, reattach or give up, and how much work to ask for.
-//! Pure: streams, the clock and the topology come in, requests and work go out; `delivery/src/leases.rs` is the driver.
+//! Pure: streams, the clock and the topology come in, requests and work go out; `delivery/src/intake/leases.rs` is the driver.
 //!
 //! ```text
 //!              OpenSession          SessionOpened

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::Url;
 use super::proxy::{InvalidProxy, Proxies, Proxy};
-use crate::io_error::cause;
+use crate::connect::io_error::cause;
 
 /// Connect timeout per address, after which the next address is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

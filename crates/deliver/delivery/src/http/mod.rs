@@ -26,7 +26,7 @@ pub async fn tls_handshake(
     let name = name.map_err(|_| "its host has no name that a certificate could have")?;
     let stream = tls.connect(name, socket).await;
     stream.map_err(|error| {
-        let mut failure = crate::tls_failure::HandshakeFailure::from_io_error(&error);
+        let mut failure = crate::connect::tls_failure::HandshakeFailure::from_io_error(&error);
         failure.strip_any_certificate_advice();
         format!("no TLS: {}", failure.text)
     })

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use resource::{SmartHost, Target, TlsPolicy};
 
 use super::flow::{Capacity, Flow};
-use crate::resolve::RouteKey;
+use crate::route::resolve::RouteKey;
 
 /// How long a destination's backlog, as reported in a handout, stays valid unless its lane is
 /// parked.

@@ -10,7 +10,7 @@ use resource::pacing::{Pacing, SharedLimits};
 use resource::{Catalog, SmartHost};
 
 use super::provider::{Provider, smart_host_key};
-use crate::resolve::RouteKey;
+use crate::route::resolve::RouteKey;
 
 /// A slowdown or pause requested by a provider.
 #[derive(Clone, Debug)]

@@ -8,8 +8,8 @@ use tonic::{Code, Response, Status};
 
 use super::HistoryClient;
 use crate::client::{CallError, Channel, REQUEST_DEADLINE, describe_status, is_permanent};
-use proto::v1;
 use crate::grpc::history_client::HistoryClient as Stub;
+use proto::v1;
 
 /// Maximum response size in bytes. Fits a report of 200,000 long rows.
 const RESPONSE_BYTES_MAX: usize = 128 << 20;

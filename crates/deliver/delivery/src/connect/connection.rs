@@ -1,0 +1,427 @@
+//! Drives one `smtp::client::Session` over one socket. Knows nothing about messages; the session's
+//! questions go to the caller.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::io::ErrorKind;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use bytes::{Buf, Bytes, BytesMut};
+use resource::{CaBundle, TlsPolicy};
+use smtp::client::{Answer, Config, Failure, Outcome, Output, Question, Session, Stage};
+use smtp::extension::Extensions;
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::timeout_at;
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
+use tokio_util::io::poll_read_buf;
+
+use crate::attempt::AttemptInfo;
+use crate::clock::now;
+use crate::connect::hello;
+use crate::connect::io_error::cause;
+use crate::connect::login::Login;
+use crate::connect::tls::{ClientCertificate, NextHopTls, TlsConnection};
+use crate::route::Hop;
+
+/// Read buffer size. Enough for a full pipeline of replies.
+const READ_BYTES: usize = 4 * 1024;
+/// Output is buffered up to this size, so that a small message and its final dot go out in one
+/// write.
+const WRITE_BUFFER_BYTES: usize = 32 * 1024;
+/// Maximum bytes of each write shown in trace logs.
+const TRACE_BYTES_MAX: usize = 200;
+/// How long to keep reading after a failed write. Any earlier reply is already in the socket
+/// buffer.
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum lifetime of a plaintext fallback connection after TLS failed. Twice the handshake
+/// timeout.
+const PLAINTEXT_FALLBACK_MAX: Duration = Duration::from_secs(60);
+
+/// An event from the SMTP session that the caller must handle.
+#[derive(Debug)]
+pub(crate) enum Event {
+    /// The session needs an answer, now or later.
+    Ask(Question),
+    /// A transaction completed.
+    Done(Outcome),
+    /// The session ended without a transaction.
+    Broken(Failure),
+    /// Call [`Connection::start_tls`].
+    StartTls,
+    /// The caller's `interrupt` future completed.
+    Interrupted,
+    /// The connection is closed and should be dropped.
+    Closed,
+}
+
+/// A connection to a next hop.
+pub(crate) struct Connection {
+    session: Session,
+    socket: Either<TcpStream, Box<TlsStream<TcpStream>>>,
+    read: BytesMut,
+    write_buffer: BytesMut,
+    write_timeout: Duration,
+    opened: Instant,
+    /// The remote host.
+    pub(crate) hop: Hop,
+    /// How long the TCP connection took.
+    pub(crate) connect_ms: u32,
+    /// TLS version, cipher and whether the certificate was verified. Empty for plaintext.
+    pub(crate) tls: String,
+    /// The CA bundles in effect when the connection was opened.
+    pub(crate) ca_bundles: Vec<CaBundle>,
+    /// Why TLS failed although the host offers it. Otherwise empty.
+    pub(crate) tls_failure: String,
+    /// Why the lack of TLS is noteworthy. Otherwise empty.
+    pub(crate) plaintext_reason: &'static str,
+    /// The credentials used to authenticate.
+    pub(crate) login: Option<Login>,
+    /// Whether to keep writes out of trace logs, because they may contain a password.
+    redact_writes: bool,
+    /// Whether this connection has delivered a message.
+    pub(crate) has_delivered: bool,
+}
+
+/// Omits the buffers, which may contain a password.
+impl fmt::Debug for Connection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("Connection");
+        fields.field("hop", &self.hop).finish_non_exhaustive()
+    }
+}
+
+/// Why a connection could not be established, with a human-readable message.
+#[derive(Debug)]
+pub(crate) enum OpenError {
+    /// The host is unreachable.
+    Unreachable(String),
+    /// The host was reached, but the TLS handshake failed.
+    Tls(String),
+}
+
+impl Connection {
+    /// Connects to a host, including the handshake for implicit TLS.
+    ///
+    /// # Errors
+    /// The connection or handshake failed or timed out.
+    pub(crate) async fn open(
+        hop: Hop,
+        config: Arc<Config>,
+        connect: Duration,
+        login: Option<&Login>,
+        tls: &NextHopTls,
+    ) -> Result<Connection, OpenError> {
+        let start = now();
+        let socket = match tokio::time::timeout(connect, TcpStream::connect(hop.address)).await {
+            Ok(Ok(socket)) => socket,
+            Ok(Err(error)) => {
+                return Err(OpenError::Unreachable(format!(
+                    "cannot connect to {} [{}]: {}",
+                    hop.host,
+                    hop.address,
+                    cause(&error)
+                )));
+            }
+            Err(_) => {
+                return Err(OpenError::Unreachable(format!(
+                    "cannot connect to {} [{}]: no answer for {connect:?}",
+                    hop.host, hop.address
+                )));
+            }
+        };
+        // Writes are already buffered, so Nagle's algorithm would only add delay. A failure here
+        // only costs speed.
+        let _ = socket.set_nodelay(true);
+        let write_timeout = config.timeouts.block;
+        let connect_ms = millis(now() - start);
+        let redact_writes = config.login.is_some();
+        let config = hello::with_local_address(&socket, config);
+        let (session, socket, tls) = match hop.tls {
+            TlsPolicy::Implicit => {
+                let own = login.and_then(|login| login.certificate.as_ref());
+                let secured = tls.handshake(&hop, own, socket).await;
+                let (socket, tls) = secured.map_err(OpenError::Tls)?;
+                (Session::over_tls(config, now()), Either::Right(socket), tls)
+            }
+            _ => {
+                let session = Session::new(config, now());
+                (session, Either::Left(socket), String::new())
+            }
+        };
+        let (read, write_buffer) = (BytesMut::new(), BytesMut::new());
+        Ok(Connection {
+            session,
+            socket,
+            read,
+            write_buffer,
+            write_timeout,
+            opened: start,
+            hop,
+            connect_ms,
+            tls,
+            ca_bundles: Vec::new(),
+            tls_failure: String::new(),
+            plaintext_reason: "",
+            login: login.cloned(),
+            redact_writes,
+            has_delivered: false,
+        })
+    }
+
+    /// The first non-SMTP line that the peer sent. Log it, but never show it to tenants.
+    pub(crate) fn unexpected_line(&self) -> Option<&str> {
+        self.session.noise()
+    }
+
+    /// Returns the SMTP extensions that the host advertised.
+    pub(crate) fn extensions(&self) -> &Extensions {
+        self.session.extensions()
+    }
+
+    /// The mechanism with which the session logged in.
+    pub(crate) fn login_mechanism(&self) -> Option<sasl::Mechanism> {
+        self.session.login_mechanism()
+    }
+
+    /// Returns whether content is sent with BDAT (RFC 3030).
+    pub(crate) fn uses_bdat(&self) -> bool {
+        self.session.uses_chunks()
+    }
+
+    /// See [`Session::pipelining_failed`].
+    pub(crate) fn lost_count(&self) -> bool {
+        self.session.pipelining_failed()
+    }
+
+    /// Performs the TLS handshake after [`Event::StartTls`]. Unread plaintext is discarded
+    /// (RFC 3207 section 4.2).
+    ///
+    /// # Errors
+    /// A description of the handshake failure.
+    pub(crate) async fn start_tls(mut self, tls: &NextHopTls) -> Result<Connection, String> {
+        self.flush().await;
+        self.read.clear();
+        let Either::Left(socket) = self.socket else {
+            return Err("TLS within TLS".into());
+        };
+        let own = self.login.as_ref();
+        let own = own.and_then(|login| login.certificate.as_ref());
+        let (socket, facts): TlsConnection = tls.handshake(&self.hop, own, socket).await?;
+        self.socket = Either::Right(socket);
+        self.tls = facts;
+        self.session.answer(Answer::Secured, now());
+        Ok(self)
+    }
+
+    /// Returns the details of an attempt on this connection that began at `start`.
+    pub(crate) fn attempt_info(&self, start: Instant) -> AttemptInfo {
+        AttemptInfo {
+            tls: self.tls.clone(),
+            no_tls: self.tls_failure.clone(),
+            in_clear: self.plaintext_reason,
+            dsn: self.session.extensions().dsn,
+            ..AttemptInfo::for_hop(&self.hop, self.connect_ms, millis(now() - start))
+        }
+    }
+
+    /// Returns whether TLS caused a failure: at STARTTLS or right after the handshake, which is
+    /// when some hosts reject it.
+    pub(crate) fn is_tls_failure(&self, failure: &Failure) -> bool {
+        let soon = failure.stage <= Stage::Hello && failure.reply.is_none();
+        failure.stage == Stage::StartTls || self.session.is_secured() && soon
+    }
+
+    /// Returns whether the session failed right after this relay presented its certificate. That is
+    /// how a TLS 1.3 server rejects one.
+    pub(crate) fn is_client_certificate_rejection(&self, failure: &Failure) -> bool {
+        let own = self.login.as_ref();
+        let own = own.and_then(|login| login.certificate.as_ref());
+        own.is_some_and(ClientCertificate::was_presented) && self.is_tls_failure(failure)
+    }
+
+    /// Returns whether this is a plaintext fallback connection that should close because it is
+    /// `idle` or too old. Later mail then tries TLS again.
+    pub(crate) fn should_close_plaintext_fallback(&self, idle: bool) -> bool {
+        !self.tls_failure.is_empty() && (idle || now() - self.opened >= PLAINTEXT_FALLBACK_MAX)
+    }
+
+    /// Answers a question.
+    pub(crate) fn answer(&mut self, answer: Answer) {
+        self.session.answer(answer, now());
+    }
+
+    /// Drives the session until it produces an event, or until `interrupt` completes while it is
+    /// waiting.
+    pub(crate) async fn next(&mut self, interrupt: impl Future<Output = ()>) -> Event {
+        tokio::pin!(interrupt);
+        loop {
+            match self.session.drain() {
+                Output::Write(bytes) => self.write(bytes).await,
+                Output::Ask(question) => {
+                    self.redact_writes = false;
+                    return Event::Ask(question);
+                }
+                Output::Done(outcome) => return Event::Done(outcome),
+                Output::Broken(failure) => return Event::Broken(failure),
+                Output::StartTls => return Event::StartTls,
+                Output::Close => {
+                    self.flush().await;
+                    return Event::Closed;
+                }
+                Output::Wait(until) => {
+                    if !self.write_buffer.is_empty() {
+                        self.flush().await;
+                        continue;
+                    }
+                    self.read.reserve(READ_BYTES);
+                    tokio::select! {
+                        biased;
+                        got = self.socket.read_buf(&mut self.read) => self.took(got),
+                        () = tokio::time::sleep_until(until.into()) => self.session.tick(now()),
+                        () = &mut interrupt => return Event::Interrupted,
+                    }
+                }
+            }
+        }
+    }
+
+    fn took(&mut self, got: std::io::Result<usize>) {
+        match got {
+            Ok(0) => self
+                .session
+                .connection_lost("the next hop closed the connection", now()),
+            // Many hosts close without a TLS `close_notify`. That is safe because SMTP never uses
+            // EOF as a delimiter.
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => self
+                .session
+                .connection_lost("the next hop closed the connection", now()),
+            Ok(_) => self.feed_session(),
+            Err(error) => self
+                .session
+                .connection_lost(&format!("the connection broke: {}", cause(&error)), now()),
+        }
+    }
+
+    async fn write(&mut self, bytes: Bytes) {
+        // Reuse the session's buffer to avoid copying a small message.
+        match self.write_buffer.is_empty() && bytes.is_unique() {
+            true => self.write_buffer = BytesMut::from(bytes),
+            false => self.write_buffer.extend_from_slice(&bytes),
+        }
+        if self.write_buffer.len() >= WRITE_BUFFER_BYTES {
+            self.flush().await;
+        }
+    }
+
+    /// Flushes a large buffer. Call before a time-sensitive decision, so that a slow write cannot
+    /// make it stale.
+    pub(crate) async fn flush_if_long(&mut self) {
+        if self.write_buffer.len() > WRITE_BUFFER_BYTES / 2 {
+            self.flush().await;
+        }
+    }
+
+    /// Writes buffered output. Errors are reported to the session.
+    pub(crate) async fn flush(&mut self) {
+        if self.write_buffer.is_empty() {
+            return;
+        }
+        let bytes = self.write_buffer.split();
+        let shown = if self.redact_writes {
+            0
+        } else {
+            bytes.len().min(TRACE_BYTES_MAX)
+        };
+        tracing::trace!(hop = %self.hop.address, octets = bytes.len(), start = %bytes[..shown].escape_ascii(), "sent");
+        let until = tokio::time::Instant::now() + self.write_timeout;
+        match timeout_at(until, self.write_while_reading(bytes)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                self.read_final_replies().await;
+                self.session
+                    .connection_lost(&format!("the connection broke: {}", cause(&error)), now());
+            }
+            Err(_) => self
+                .session
+                .connection_lost("the next hop took no octets for too long", now()),
+        }
+    }
+
+    /// Writes `bytes` while reading any replies.
+    ///
+    /// Many hosts reject a message mid-transfer and close, although RFC 5321 section 4.2.5 has no
+    /// such reply. Unread, the rejection would be lost. Reading also prevents a deadlock when both
+    /// sides write. A host that keeps sending is read until the session gives up, and never starves
+    /// the write.
+    async fn write_while_reading(&mut self, mut bytes: BytesMut) -> std::io::Result<()> {
+        let mut reads = true;
+        while !bytes.is_empty() {
+            self.read.reserve(READ_BYTES);
+            let (socket, read) = (&mut self.socket, &mut self.read);
+            let step = poll_fn(|cx| {
+                let written = Pin::new(&mut *socket).poll_write(cx, &bytes);
+                let got = match reads {
+                    true => poll_read_buf(Pin::new(&mut *socket), cx, read),
+                    false => Poll::Pending,
+                };
+                match written.is_pending() && got.is_pending() {
+                    true => Poll::Pending,
+                    false => Poll::Ready((written, got)),
+                }
+            });
+            let (written, got) = step.await;
+            match got {
+                Poll::Pending => {}
+                // The host may still accept data after closing its side. If not, the write fails.
+                Poll::Ready(Ok(0) | Err(_)) => reads = false,
+                Poll::Ready(Ok(_)) => {
+                    self.feed_session();
+                    if self.session.is_closed() {
+                        return Ok(());
+                    }
+                }
+            }
+            match written {
+                Poll::Pending => {}
+                Poll::Ready(Ok(0)) => return Err(ErrorKind::WriteZero.into()),
+                Poll::Ready(written) => bytes.advance(written?),
+            }
+        }
+        // The TLS layer may still buffer some data.
+        self.socket.flush().await
+    }
+
+    /// Reads any replies that the host sent before a write failed.
+    async fn read_final_replies(&mut self) {
+        let hear = async {
+            loop {
+                self.read.reserve(READ_BYTES);
+                match self.socket.read_buf(&mut self.read).await {
+                    Ok(0) | Err(_) => return,
+                    Ok(_) => self.feed_session(),
+                }
+                if self.session.is_closed() {
+                    return;
+                }
+            }
+        };
+        let _ = tokio::time::timeout(FINAL_READ_TIMEOUT, hear).await;
+    }
+
+    /// Passes the read buffer to the session.
+    fn feed_session(&mut self) {
+        let bytes = self.read.split().freeze();
+        tracing::trace!(hop = %self.hop.address, bytes = %bytes.escape_ascii(), "received");
+        self.session.feed(bytes, now());
+    }
+}
+
+/// Converts a duration to whole milliseconds, saturating.
+pub(crate) fn millis(time: Duration) -> u32 {
+    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
+}

@@ -1,0 +1,323 @@
+//! Logins with smart hosts: with what a connection logs in, whether that is still right, and what is known of logins that failed.
+//!
+//! ```text
+//! login/trouble.rs  which logins fail, and when the next try is due
+//! ```
+//!
+//! **Invariant:** a connection carries only mail of its own login, for the login is part of the next hop's key.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use resource::{OAuthCredential, SmartHostLogin};
+use sasl::Mechanism;
+use sasl::client::MechanismSelection;
+use tokio::sync::watch;
+
+use crate::clock::now;
+use crate::connect::credentials::{Credential, Credentials};
+use crate::connect::oauth::{Network, Token, Tokens};
+use crate::connect::tls::{ClientCertificate, NextHopTls};
+use crate::route::Hop;
+
+mod trouble;
+
+use trouble::{LOGINS_MAX, LoginFailures, LoginKey, Reason, login_key};
+
+/// The credentials that one connection authenticates with.
+#[derive(Clone, Debug)]
+pub(crate) struct Login {
+    /// SASL credentials. `None` if the client certificate authenticates this relay.
+    pub(crate) sasl_credentials: Option<sasl::client::Credentials>,
+    /// The client certificate for the TLS handshake.
+    pub(crate) certificate: Option<ClientCertificate>,
+    declared: SmartHostLogin,
+    source_credential: Credential,
+    token: Option<Token>,
+}
+
+impl Login {
+    /// Returns when the OAuth token expires, if there is one.
+    fn expires_at(&self) -> Option<Instant> {
+        self.token.as_ref().map(|token| token.ends)
+    }
+}
+
+/// Why no credentials are available for a login.
+#[derive(Debug)]
+pub(crate) struct CredentialError {
+    pub(crate) reason: Reason,
+    /// A human-readable description.
+    pub(crate) text: String,
+}
+
+/// Provides smart host credentials and tracks login failures.
+#[derive(Debug)]
+pub(crate) struct Logins {
+    credentials: watch::Receiver<Arc<Credentials>>,
+    tokens: Tokens,
+    failures: LoginFailures,
+    /// The mechanism that last succeeded. Starting each connection with one that fails would
+    /// count towards the server's limit on failed logins.
+    mechanisms: Mutex<HashMap<LoginKey, Mechanism>>,
+}
+
+impl Logins {
+    pub(crate) fn new(credentials: watch::Receiver<Arc<Credentials>>) -> Logins {
+        Logins {
+            credentials,
+            tokens: Tokens::default(),
+            failures: LoginFailures::default(),
+            mechanisms: Mutex::default(),
+        }
+    }
+
+    /// Returns a receiver for credential updates.
+    pub(crate) fn credentials(&self) -> watch::Receiver<Arc<Credentials>> {
+        self.credentials.clone()
+    }
+
+    /// Returns the current credentials for a smart host.
+    ///
+    /// # Errors
+    /// The Secret is missing, or no token can be obtained.
+    pub(crate) async fn get(
+        &self,
+        declared: &SmartHostLogin,
+        network: Network<'_>,
+    ) -> Result<Login, CredentialError> {
+        loop {
+            let secret = self.credential(declared);
+            let made = self.build_login(declared, secret.clone(), network).await;
+            // If the Secret changed during a failed attempt, retry. Otherwise mail would wait for a
+            // Secret that is already there.
+            if made.is_ok() || self.credential(declared) == secret {
+                return made;
+            }
+        }
+    }
+
+    async fn build_login(
+        &self,
+        declared: &SmartHostLogin,
+        secret: Option<Credential>,
+        network: Network<'_>,
+    ) -> Result<Login, CredentialError> {
+        let Some(credential) = secret else {
+            let text = format!(
+                "there is no secret {} for this smart host; create it, or correct its name in `auth`",
+                declared.credential
+            );
+            let reason = Reason::NoSecret;
+            return Err(CredentialError { reason, text });
+        };
+        if declared.by_certificate {
+            let certificate = own_certificate(declared, &credential, network.tls)?;
+            return Ok(Login {
+                sasl_credentials: None,
+                certificate: Some(certificate),
+                declared: declared.clone(),
+                source_credential: credential,
+                token: None,
+            });
+        }
+        if let Some(missing) = missing_key(declared, &credential) {
+            let text = format!(
+                "the secret {} for this smart host holds no {missing}",
+                declared.credential
+            );
+            let reason = Reason::NoSecret;
+            return Err(CredentialError { reason, text });
+        }
+        let username = match &declared.username {
+            Some(username) => username.to_string(),
+            None => credential.username.clone(),
+        };
+        let (with, token) = match &declared.oauth {
+            None => {
+                let password = credential.password.clone();
+                let with = sasl::client::Credentials::Password { username, password };
+                (with, None)
+            }
+            Some(client) => {
+                let asked = self
+                    .tokens
+                    .get(client, &declared.credential, &credential, network);
+                let token = asked.await.map_err(|text| CredentialError {
+                    reason: Reason::NoToken,
+                    text,
+                })?;
+                let text = token.text.clone();
+                let with = sasl::client::Credentials::Token {
+                    username,
+                    token: text,
+                };
+                (with, Some(token))
+            }
+        };
+        Ok(Login {
+            sasl_credentials: Some(with),
+            certificate: None,
+            declared: declared.clone(),
+            source_credential: credential,
+            token,
+        })
+    }
+
+    /// Discards a token that the host rejected. Returns `true` if it was a cached token, so that a
+    /// new one may work.
+    pub(crate) async fn discard_token(&self, login: &Login) -> bool {
+        let (Some(client), Some(token)) = (&login.declared.oauth, &login.token) else {
+            return false;
+        };
+        let credential = &login.declared.credential;
+        self.tokens.forget(client, credential, &token.text).await;
+        !token.is_new
+    }
+
+    /// Returns whether a login's Secret is unchanged and its token has not expired.
+    pub(crate) fn is_current(&self, login: &Login) -> bool {
+        let credentials = self.credentials.borrow();
+        let is_unchanged = is_federated(&login.declared)
+            || credentials.get(&login.declared.credential) == Some(&login.source_credential);
+        is_unchanged && login.expires_at().is_none_or(|ends| now() < ends)
+    }
+
+    /// Completes when the login is no longer current. Never completes for `None`.
+    pub(crate) async fn wait_until_outdated(&self, login: Option<&Login>) {
+        let Some(login) = login else {
+            return std::future::pending().await;
+        };
+        let mut credentials = self.credentials.clone();
+        while self.is_current(login) {
+            let changed = async {
+                // The sender is gone, so the credentials will never change.
+                if credentials.changed().await.is_err() {
+                    std::future::pending::<()>().await;
+                }
+            };
+            let ends = async {
+                match login.expires_at() {
+                    Some(ends) => tokio::time::sleep_until(ends.into()).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                () = changed => {}
+                () = ends => {}
+            }
+        }
+    }
+
+    fn credential(&self, declared: &SmartHostLogin) -> Option<Credential> {
+        if is_federated(declared) {
+            return Some(Credential::default());
+        }
+        self.credentials.borrow().get(&declared.credential).cloned()
+    }
+
+    /// Returns a recent login failure that would recur. Retrying a wrong password would lock the
+    /// account.
+    pub(crate) fn recent_failure(&self, hop: &Hop) -> Option<proto::v1::RecipientResult> {
+        let secret = self.credential(hop.login.as_ref()?);
+        self.failures.active_failure(hop, secret.as_ref(), now())
+    }
+
+    /// Allows an immediate retry with this credential, at an operator's request.
+    pub(crate) fn try_now(&self, credential: &str) {
+        self.failures.clear_backoff(credential, now());
+    }
+
+    /// Records that the host rejected a login. `result` is given to the mail that waits for it.
+    pub(crate) fn record_rejection(
+        &self,
+        hop: &Hop,
+        login: &Login,
+        result: &proto::v1::RecipientResult,
+    ) {
+        let secret = Some(&login.source_credential);
+        self.failures
+            .record_failure(hop, secret, Reason::Refused, result, now());
+    }
+
+    /// Records that no credentials were available.
+    pub(crate) fn record_missing_credentials(
+        &self,
+        hop: &Hop,
+        reason: Reason,
+        result: &proto::v1::RecipientResult,
+    ) {
+        self.failures
+            .record_failure(hop, None, reason, result, now());
+    }
+
+    /// Which mechanisms a new connection to the hop may use.
+    pub(crate) fn mechanisms(&self, hop: &Hop) -> MechanismSelection {
+        if let Some(fixed) = hop.login.as_ref().and_then(|login| login.mechanism) {
+            return MechanismSelection::Only(fixed);
+        }
+        let last = login_key(hop).and_then(|place| self.mechanisms.lock().get(&place).copied());
+        last.map_or(MechanismSelection::Any, MechanismSelection::Prefer)
+    }
+
+    /// Records a successful login.
+    pub(crate) fn record_success(&self, hop: &Hop, mechanism: Option<Mechanism>) {
+        self.failures.record_success(hop);
+        if let Some((place, mechanism)) = login_key(hop).zip(mechanism) {
+            let mut all = self.mechanisms.lock();
+            if all.len() >= LOGINS_MAX {
+                all.clear();
+            }
+            all.insert(place, mechanism);
+        }
+    }
+}
+
+/// Whether the login uses workload identity, which has no Secret.
+fn is_federated(declared: &SmartHostLogin) -> bool {
+    let client = declared.oauth.as_ref();
+    client.is_some_and(|client| client.credential == OAuthCredential::WorkloadIdentity)
+}
+
+/// Returns the key that the Secret lacks for this kind of login, followed by advice.
+fn missing_key(declared: &SmartHostLogin, secret: &Credential) -> Option<&'static str> {
+    let (is_missing, text) = match declared.oauth.as_ref().map(|client| client.credential) {
+        None => (
+            secret.password.expose().is_empty(),
+            "password; correct it, or write it as `auth.clientCertificate`",
+        ),
+        Some(OAuthCredential::ClientSecret) => (
+            secret.client_secret().expose().is_empty(),
+            "client-secret; add it, or set `auth.oauth.credential`",
+        ),
+        Some(OAuthCredential::RefreshToken) => (
+            secret.refresh_token.is_none(),
+            "refresh-token; add it, or change `auth.oauth.credential`",
+        ),
+        Some(OAuthCredential::Certificate) => (
+            secret.certificate.is_none(),
+            "tls.crt and tls.key; add them, or change `auth.oauth.credential`",
+        ),
+        Some(OAuthCredential::WorkloadIdentity) => return None,
+    };
+    is_missing.then_some(text)
+}
+
+fn own_certificate(
+    declared: &SmartHostLogin,
+    credential: &Credential,
+    tls: &NextHopTls,
+) -> Result<ClientCertificate, CredentialError> {
+    let found = credential.certificate.as_ref();
+    let found = found.ok_or("holds no certificate (tls.crt and tls.key)");
+    let own = found.and_then(|certificate| tls.client_certificate(certificate));
+    own.map_err(|why| CredentialError {
+        reason: Reason::NoSecret,
+        text: format!(
+            "the secret {} for this smart host {why}; correct it",
+            declared.credential
+        ),
+    })
+}

@@ -1,0 +1,187 @@
+//! Tracks failing logins. Each is logged once and retried with exponential backoff until its Secret
+//! changes.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use proto::v1;
+use resource::SmartHostLogin;
+
+use crate::connect::credentials::Credential;
+use crate::route::Hop;
+
+/// Initial backoff after a rejected login, doubled on each failure. Large providers lock an account
+/// after ten wrong passwords within minutes.
+const BACKOFF_MIN: Duration = Duration::from_secs(60);
+/// Maximum backoff. A fix on the provider's side is noticed within this time.
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
+/// Maximum logins tracked. Beyond this all are cleared, which costs one log line and one attempt
+/// each.
+pub(super) const LOGINS_MAX: usize = 10_000;
+
+/// Why a login failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reason {
+    /// This node has no Secret for the login.
+    NoSecret,
+    /// No OAuth token could be obtained.
+    NoToken,
+    /// The host rejected the login, or offers no supported mechanism.
+    Refused,
+}
+
+impl Reason {
+    fn label(self) -> &'static str {
+        match self {
+            Reason::NoSecret => "no_secret",
+            Reason::NoToken => "no_token",
+            Reason::Refused => "refused",
+        }
+    }
+}
+
+/// Identifies a login by its config, host and port.
+pub(super) type LoginKey = (SmartHostLogin, String, u16);
+
+#[derive(Debug)]
+struct LoginFailure {
+    /// The credential that failed. The failure does not apply to any other.
+    secret: Option<Credential>,
+    until: Instant,
+    backoff: Duration,
+    reason: Reason,
+    result: v1::RecipientResult,
+}
+
+/// Recent login failures and their backoffs.
+#[derive(Debug, Default)]
+pub(super) struct LoginFailures(Mutex<HashMap<LoginKey, LoginFailure>>);
+
+impl LoginFailures {
+    /// Returns the last failure with this credential, if its backoff has not expired.
+    pub(super) fn active_failure(
+        &self,
+        hop: &Hop,
+        secret: Option<&Credential>,
+        now: Instant,
+    ) -> Option<v1::RecipientResult> {
+        let all = self.0.lock();
+        let trouble = all.get(&login_key(hop)?)?;
+        let holds = now < trouble.until && trouble.secret.as_ref() == secret;
+        holds.then(|| trouble.result.clone())
+    }
+
+    pub(super) fn record_failure(
+        &self,
+        hop: &Hop,
+        secret: Option<&Credential>,
+        reason: Reason,
+        result: &v1::RecipientResult,
+        now: Instant,
+    ) {
+        let Some(place) = login_key(hop) else { return };
+        metrics::counter!("postroad_smart_host_logins_failed_total", "reason" => reason.label())
+            .increment(1);
+        let mut all = self.0.lock();
+        let is_same =
+            |before: &&LoginFailure| before.reason == reason && before.secret.as_ref() == secret;
+        let before = all.get(&place).filter(is_same);
+        if before.is_none() {
+            let reason = match result.code {
+                0 => result.text.clone(),
+                code => format!("{code} {}", result.text),
+            };
+            tracing::warn!(
+                host = hop.host,
+                credential = %place.0.credential,
+                reason,
+                "no login with a smart host: its mail waits, and goes when the secret is corrected"
+            );
+        }
+        // No backoff is needed if no login was attempted.
+        let backoff = match (reason, before) {
+            (Reason::NoSecret | Reason::NoToken, _) => Duration::ZERO,
+            (Reason::Refused, None) => BACKOFF_MIN,
+            (Reason::Refused, Some(before)) => (before.backoff * 2).min(BACKOFF_MAX),
+        };
+        if all.len() >= LOGINS_MAX {
+            all.clear();
+        }
+        let trouble = LoginFailure {
+            secret: secret.cloned(),
+            until: now + backoff,
+            backoff,
+            reason,
+            result: result.clone(),
+        };
+        all.insert(place, trouble);
+    }
+
+    pub(super) fn record_success(&self, hop: &Hop) {
+        let Some(place) = login_key(hop) else { return };
+        if self.0.lock().remove(&place).is_some() {
+            tracing::info!(host = hop.host, credential = %place.0.credential, "a smart host takes the login again");
+        }
+    }
+
+    /// Ends the backoff for all logins that use this credential.
+    pub(super) fn clear_backoff(&self, credential: &str, now: Instant) {
+        let mut all = self.0.lock();
+        let of_it = all
+            .iter_mut()
+            .filter(|((login, ..), _)| *login.credential == *credential);
+        of_it.for_each(|(_, trouble)| trouble.until = now);
+    }
+}
+
+pub(super) fn login_key(hop: &Hop) -> Option<LoginKey> {
+    let login = hop.login.clone()?;
+    Some((login, hop.host.clone(), hop.address.port()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejected_login_backs_off_until_secret_changes() {
+        let login = SmartHostLogin {
+            credential: "shop/ses".into(),
+            username: None,
+            oauth: None,
+            by_certificate: false,
+            mechanism: None,
+        };
+        let mut hop = Hop::with_defaults("smtp.test".into(), ([127, 0, 0, 1], 587).into());
+        let (troubles, result) = (LoginFailures::default(), v1::RecipientResult::default());
+        let secret = Credential::default();
+        let fail = |hop: &Hop, reason, now| {
+            troubles.record_failure(hop, Some(&secret), reason, &result, now)
+        };
+        let is_known = |hop: &Hop, now| troubles.active_failure(hop, Some(&secret), now).is_some();
+        let mut now = Instant::now();
+        fail(&hop, Reason::Refused, now);
+        assert!(!is_known(&hop, now), "no login is wanted there");
+        hop.login = Some(login);
+        for seconds in [60, 120, 240, 480, 600, 600] {
+            fail(&hop, Reason::Refused, now);
+            now += Duration::from_secs(seconds - 1);
+            assert!(is_known(&hop, now), "{seconds}");
+            now += Duration::from_secs(1);
+            assert!(!is_known(&hop, now), "{seconds}");
+        }
+        fail(&hop, Reason::Refused, now);
+        let other = Credential {
+            password: "new".into(),
+            ..Credential::default()
+        };
+        assert_eq!(troubles.active_failure(&hop, Some(&other), now), None);
+        troubles.clear_backoff("shop/other", now);
+        assert!(is_known(&hop, now));
+        troubles.clear_backoff("shop/ses", now);
+        assert!(!is_known(&hop, now));
+        fail(&hop, Reason::NoToken, now);
+        assert!(!is_known(&hop, now), "the host was not asked");
+    }
+}

@@ -1,0 +1,15 @@
+//! Connects to a next hop and runs SMTP transactions: TCP, TLS, login and one worker task per
+//! connection.
+
+pub(crate) mod batch;
+pub(crate) mod capabilities;
+pub(crate) mod connection;
+pub(crate) mod credentials;
+pub(crate) mod hello;
+pub(crate) mod io_error;
+pub(crate) mod login;
+pub(crate) mod null_sender;
+pub(crate) mod oauth;
+pub(crate) mod tls;
+pub(crate) mod tls_failure;
+pub(crate) mod worker;

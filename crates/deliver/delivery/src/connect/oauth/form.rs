@@ -1,0 +1,150 @@
+//! The body of a token request, for each kind of credential (RFC 6749 sections 4.4.2 and 6).
+
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+use bytes::Bytes;
+use resource::{OAuthClient, OAuthCredential};
+use sasl::Secret;
+use zeroize::Zeroizing;
+
+use super::assertion::{self, AssertionError};
+use crate::connect::credentials::Credential;
+
+const JWT_BEARER: &str = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
+
+/// A token request.
+pub(super) struct TokenRequest {
+    pub(super) body: Bytes,
+    /// The values in `body` that no error may quote.
+    pub(super) secrets: Vec<Secret>,
+}
+
+impl TokenRequest {
+    /// Builds a token request. `rotated` replaces the refresh token of `credential`.
+    pub(super) fn new(
+        client: &OAuthClient,
+        credential: &Credential,
+        rotated: Option<&Secret>,
+        federated_token_file: Option<&Path>,
+    ) -> Result<TokenRequest, AssertionError> {
+        let client_secret = ("client_secret", credential.client_secret().clone());
+        let (grant, assertion_type, secrets) = match client.credential {
+            OAuthCredential::ClientSecret => ("client_credentials", "", vec![client_secret]),
+            OAuthCredential::RefreshToken => {
+                let token = rotated.or(credential.refresh_token.as_ref());
+                let token = ("refresh_token", token.cloned().unwrap_or_default());
+                ("refresh_token", "", vec![client_secret, token])
+            }
+            OAuthCredential::Certificate => {
+                let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+                let jwt = assertion::sign(client, credential.certificate.as_ref(), now)?;
+                (
+                    "client_credentials",
+                    JWT_BEARER,
+                    vec![("client_assertion", jwt)],
+                )
+            }
+            OAuthCredential::WorkloadIdentity => {
+                let jwt = assertion::read_federated(federated_token_file)?;
+                (
+                    "client_credentials",
+                    JWT_BEARER,
+                    vec![("client_assertion", jwt)],
+                )
+            }
+        };
+        let mut fields = vec![
+            ("client_id", &*client.client_id),
+            ("client_assertion_type", assertion_type),
+        ];
+        fields.extend(secrets.iter().map(|(name, value)| (*name, value.expose())));
+        fields.push(("scope", &*client.scope));
+        let mut body = Zeroizing::new(format!("grant_type={grant}"));
+        // Empty fields are left out: a public client must not send `client_secret` at all.
+        for (name, value) in fields.into_iter().filter(|(_, value)| !value.is_empty()) {
+            body.push('&');
+            body.push_str(name);
+            body.push('=');
+            encode(value, &mut body);
+        }
+        Ok(TokenRequest {
+            body: Bytes::from_owner(body),
+            secrets: secrets.into_iter().map(|(_, value)| value).collect(),
+        })
+    }
+}
+
+/// Percent-encodes a value for `application/x-www-form-urlencoded`.
+fn encode(value: &str, out: &mut String) {
+    const HEX: &[u8; 16] = b"0123456789ABCDEF";
+    for byte in value.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-._*".contains(&byte) {
+            out.push(char::from(byte));
+        } else {
+            let digits = [byte >> 4, byte & 15].map(|digit| char::from(HEX[usize::from(digit)]));
+            out.push('%');
+            out.extend(digits);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client(credential: OAuthCredential, scope: &str) -> OAuthClient {
+        OAuthClient {
+            token_url: "https://login.example/token".into(),
+            client_id: "a-1".into(),
+            scope: scope.into(),
+            credential,
+        }
+    }
+
+    #[test]
+    fn special_characters_are_encoded() {
+        let client = client(
+            OAuthCredential::ClientSecret,
+            "https://mail.example/.default",
+        );
+        let credential = Credential {
+            password: "p&=+ %~ä".into(),
+            ..Credential::default()
+        };
+        let expected = "grant_type=client_credentials&client_id=a-1\
+                        &client_secret=p%26%3D%2B%20%25%7E%C3%A4\
+                        &scope=https%3A%2F%2Fmail.example%2F.default";
+        let form = TokenRequest::new(&client, &credential, None, None).unwrap();
+        assert_eq!(form.body, expected);
+    }
+
+    #[test]
+    fn a_public_client_sends_no_client_secret() {
+        let client = client(OAuthCredential::RefreshToken, "");
+        let credential = Credential {
+            refresh_token: Some("1//r".into()),
+            ..Credential::default()
+        };
+        let form = TokenRequest::new(&client, &credential, None, None).unwrap();
+        let expected = "grant_type=refresh_token&client_id=a-1&refresh_token=1%2F%2Fr";
+        assert_eq!(form.body, expected);
+    }
+
+    #[test]
+    fn an_unusable_federated_token_file_is_explained() {
+        let client = client(OAuthCredential::WorkloadIdentity, "");
+        let dir = tempfile::tempdir().unwrap();
+        let (missing, empty) = (dir.path().join("missing"), dir.path().join("empty"));
+        std::fs::write(&empty, "\n").unwrap();
+        for (file, expected) in [
+            (None, "--federated-token-file"),
+            (Some(missing.as_path()), "cannot read"),
+            (Some(empty.as_path()), "is empty"),
+        ] {
+            let form = TokenRequest::new(&client, &Credential::default(), None, file);
+            let error = form.err().unwrap().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! OAuth 2.0 access tokens for smart hosts.
+//!
+//! ```text
+//! address.rs    which addresses a URL may lead to        (pure)
+//! answer.rs     what an answer says                      (pure)
+//! form.rs       the request for each kind of credential
+//! assertion.rs  JWTs that replace a client secret
+//! fetch.rs      the request over HTTPS
+//! ```
+//!
+//! **Invariant:** a tenant's request goes only to an address that was checked; the name is not
+//! looked up again, not even by a proxy.
+
+mod address;
+mod answer;
+mod assertion;
+mod fetch;
+mod form;
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use resource::OAuthClient;
+use sasl::Secret;
+
+use crate::clock::now;
+use crate::connect::credentials::Credential;
+use crate::connect::tls::NextHopTls;
+use crate::http::{Dialer, Url};
+use form::TokenRequest;
+
+/// A token is refreshed this long before it expires, or at half its lifetime if that is shorter, so
+/// that running sessions can finish.
+const REFRESH_MARGIN: Duration = Duration::from_secs(60);
+/// Backoff per client after a failed token request.
+const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
+/// Maximum clients with cached tokens. Beyond this the cache is cleared, which costs one request
+/// each.
+const CLIENTS_MAX: usize = 10_000;
+
+/// An access token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Token {
+    pub(crate) text: Secret,
+    /// When the token expires.
+    pub(crate) ends: Instant,
+    /// When the token should be refreshed.
+    renew: Instant,
+    /// Whether the token was just fetched rather than cached.
+    pub(crate) is_new: bool,
+}
+
+/// The parts of a node that are needed to reach a token endpoint.
+#[derive(Clone, Copy)]
+pub(crate) struct Network<'n> {
+    pub(crate) tls: &'n NextHopTls,
+    pub(crate) dialer: Dialer<'n>,
+    /// Whether endpoints may be on loopback or private networks.
+    pub(crate) allow_private: bool,
+    /// The node's federated token. `None` for a tenant's login, whose endpoint must not see it.
+    pub(crate) federated_token_file: Option<&'n Path>,
+}
+
+/// A cache of access tokens by OAuth client.
+#[derive(Debug, Default)]
+pub(crate) struct Tokens {
+    clients: Mutex<HashMap<ClientKey, Arc<TokenSlot>>>,
+}
+
+/// Cache key: the OAuth client and the name of its Secret.
+type ClientKey = (Arc<OAuthClient>, String);
+
+/// One client's cache entry. The lock holder fetches while other callers wait for the result.
+type TokenSlot = tokio::sync::Mutex<CachedToken>;
+
+/// The result of a client's last token request.
+#[derive(Debug, Default)]
+struct CachedToken {
+    /// The credential used for the request.
+    secret: Credential,
+    /// The newest refresh token that was issued in place of the one in `secret`. In memory only.
+    rotated: Option<Secret>,
+    token: Option<Token>,
+    /// The end of the backoff and the error, after a failed request.
+    failure: Option<(Instant, String)>,
+}
+
+impl Tokens {
+    /// Returns a valid token, fetching one if needed. `credential` is the name of the Secret.
+    ///
+    /// # Errors
+    /// A description of why no token is available.
+    pub(crate) async fn get(
+        &self,
+        client: &Arc<OAuthClient>,
+        credential: &str,
+        secret: &Credential,
+        network: Network<'_>,
+    ) -> Result<Token, String> {
+        let slot = self.slot(client, credential);
+        let mut last = slot.lock().await;
+        if last.secret != *secret {
+            // Changing another key of the Secret must not bring back an expired refresh token.
+            let is_same_grant = last.secret.refresh_token == secret.refresh_token;
+            let rotated = last.rotated.take().filter(|_| is_same_grant);
+            *last = CachedToken {
+                secret: secret.clone(),
+                rotated,
+                ..CachedToken::default()
+            };
+        }
+        let former = last.token.clone().filter(|token| now() < token.ends);
+        if let Some(token) = former.clone().filter(|token| now() < token.renew) {
+            return Ok(token);
+        }
+        // During backoff, keep using the old token until it expires.
+        let refused = last.failure.as_ref().filter(|(until, _)| now() < *until);
+        if let Some((_, reason)) = refused {
+            return former.ok_or_else(|| reason.clone());
+        }
+        match fetch(client, secret, &mut last.rotated, network).await {
+            Ok(token) => {
+                let kept = Token {
+                    is_new: false,
+                    ..token.clone()
+                };
+                (last.token, last.failure) = (Some(kept), None);
+                Ok(token)
+            }
+            Err(reason) => {
+                last.failure = Some((now() + FAILURE_BACKOFF, reason.clone()));
+                former.ok_or(reason)
+            }
+        }
+    }
+
+    /// Discards a token that the smart host rejected.
+    pub(crate) async fn forget(&self, client: &Arc<OAuthClient>, credential: &str, token: &Secret) {
+        let slot = self.slot(client, credential);
+        let mut last = slot.lock().await;
+        last.token.take_if(|last| last.text == *token);
+    }
+
+    fn slot(&self, client: &Arc<OAuthClient>, credential: &str) -> Arc<TokenSlot> {
+        let mut clients = self.clients.lock();
+        let key = (client.clone(), credential.to_owned());
+        if clients.len() >= CLIENTS_MAX && !clients.contains_key(&key) {
+            clients.clear();
+        }
+        clients.entry(key).or_default().clone()
+    }
+}
+
+/// Requests a token, and updates `rotated` if a new refresh token comes with it.
+async fn fetch(
+    client: &OAuthClient,
+    secret: &Credential,
+    rotated: &mut Option<Secret>,
+    network: Network<'_>,
+) -> Result<Token, String> {
+    let requested_at = now();
+    let url = Url::parse(&client.token_url)
+        .map_err(|reason| format!("the token URL cannot be used: {reason}"))?;
+    let with_context = |reason: String| format!("no token from {}: {reason}", url.authority);
+    let form = TokenRequest::new(
+        client,
+        secret,
+        rotated.as_ref(),
+        network.federated_token_file,
+    );
+    let form = form.map_err(|error| with_context(error.to_string()))?;
+    let addresses = network.dialer.addresses(&url).await;
+    let addresses = addresses.map_err(|error| with_context(error.to_string()))?;
+    // The list is empty if the proxy resolves the name.
+    if !addresses.is_empty() {
+        address::check_addresses(&addresses, network.allow_private)
+            .map_err(|reason| with_context(reason.to_owned()))?;
+    }
+    let granted = fetch::token(network, &url, &addresses, form).await;
+    let granted = granted.map_err(with_context)?;
+    if granted.refresh_token.is_some() {
+        *rotated = granted.refresh_token;
+    }
+    let early = REFRESH_MARGIN.min(granted.lifetime / 2);
+    Ok(Token {
+        text: granted.token,
+        ends: requested_at + granted.lifetime,
+        renew: requested_at + granted.lifetime - early,
+        is_new: true,
+    })
+}

@@ -1,0 +1,249 @@
+//! TLS with next hops. What a host must do is its [`TlsPolicy`]: nothing, TLS where it offers it, TLS with any certificate, or TLS with a
+//! certificate that is its own. A host that was found by MX has that from its domain's [`TlsRequirement`].
+//!
+//! Opportunistic TLS that fails is no reason to hold up mail (RFC 7435): that one connection is made again in clear. The next one tries
+//! TLS anew, and a host that takes no mail in clear gets none.
+//!
+//! ```text
+//! tls/trust.rs    which CA bundles apply to a connection
+//! tls/dane.rs     whose certificate it is, by TLSA records
+//! tls/own.rs      the certificate that this relay shows
+//! ```
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use resource::TlsPolicy;
+use resource::seal::CertificateBody;
+use rustls_pki_types::ServerName;
+use smtp::client::Tls;
+use tls_policy::TlsRequirement;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use crate::connect::tls_failure;
+use crate::route::Hop;
+use crate::route::tls_requirements;
+
+mod dane;
+mod own;
+mod trust;
+
+pub(crate) use own::ClientCertificate;
+pub use tls_client::{CaError, CertificateRejection, TlsClients};
+pub(crate) use trust::{Trust, TrustChange};
+
+/// Handshake timeout. Generous for the two round trips required.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Minimum interval between log lines about a host's TLS failures. Metrics count all of them.
+const HOST_LOG_INTERVAL: Duration = Duration::from_secs(30 * 60);
+/// Maximum hosts tracked for log rate limiting. Beyond this all are cleared, which costs one log
+/// line each.
+const LOGGED_HOSTS_MAX: usize = 10_000;
+
+/// Performs TLS handshakes with next hops and logs their failures.
+pub(crate) struct NextHopTls {
+    pub(crate) trust: Arc<Trust>,
+    /// When each host was last logged.
+    last_logged: Mutex<HashMap<SocketAddr, Instant>>,
+}
+
+/// A TLS stream and its description for results and logs.
+pub(crate) type TlsConnection = (Box<TlsStream<TcpStream>>, String);
+
+impl NextHopTls {
+    pub(crate) fn new(trust: Trust) -> NextHopTls {
+        NextHopTls {
+            trust: Arc::new(trust),
+            last_logged: Mutex::default(),
+        }
+    }
+
+    /// Loads the client certificate for a host that authenticates this relay by certificate.
+    ///
+    /// # Errors
+    /// The certificate is unusable. The text is phrased to follow the Secret's name.
+    pub(crate) fn client_certificate(
+        &self,
+        certificate: &CertificateBody,
+    ) -> Result<ClientCertificate, &'static str> {
+        ClientCertificate::new(certificate)
+    }
+
+    /// Performs the TLS handshake, presenting the client certificate `own` if given.
+    ///
+    /// # Errors
+    /// A description of the failure.
+    pub(crate) async fn handshake(
+        &self,
+        hop: &Hop,
+        own: Option<&ClientCertificate>,
+        socket: TcpStream,
+    ) -> Result<TlsConnection, String> {
+        let checked = trust::checks_certificate(hop);
+        let clients = self.trust.for_hop(hop);
+        let TlsClients {
+            unverified: any,
+            verified: known,
+            ..
+        } = clients.map_err(|missing| missing.to_string())?;
+        let (config, host) = match (&hop.demand, own) {
+            (TlsRequirement::Dane(dane), _) => (dane::config(&known, dane.clone()), dane.base()),
+            (_, Some(own)) => (own.config(&known), &*hop.host),
+            (_, None) if checked => (known, &*hop.host),
+            (_, None) => (any, &*hop.host),
+        };
+        let failed = |text: &str| {
+            metrics::counter!("postroad_delivery_tls_failed_total").increment(1);
+            format!("no TLS with {} [{}]: {text}", hop.host, hop.address)
+        };
+        let name = match ServerName::try_from(host.to_owned()) {
+            Ok(name) => name,
+            // Only the name counts (RFC 8461 section 4.2): whoever forges an MX record also chooses
+            // its address.
+            Err(_) if hop.demand == TlsRequirement::Certificate => {
+                return Err(failed("no certificate can have its name"));
+            }
+            // Fall back to the IP address if the host name is not valid in a certificate.
+            Err(_) => ServerName::from(hop.address.ip()),
+        };
+        let handshake_result = TlsConnector::from(config).connect(name.clone(), socket);
+        let handshake_result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake_result).await;
+        let stream = handshake_result
+            .map_err(|_| failed(&format!("no handshake within {HANDSHAKE_TIMEOUT:?}")))?
+            .map_err(|error| {
+                let mut failure = tls_failure::HandshakeFailure::from_io_error(&error);
+                if hop.login.is_some() {
+                    failure.strip_any_certificate_advice();
+                }
+                if hop.demand.requires_tls() {
+                    failure.strip_advice();
+                }
+                if own.is_some_and(ClientCertificate::was_presented) {
+                    failure = tls_failure::HandshakeFailure::client_certificate_rejected(&error);
+                }
+                if failure.is_unsupported {
+                    tls_failure::count_unsupported(&hop.host);
+                }
+                // Opportunistic TLS falls back to plaintext, which is logged there.
+                if failure.is_persistent && hop.tls != TlsPolicy::Opportunistic {
+                    let what = "TLS with a next hop must be, and fails: its mail waits";
+                    self.warn_rate_limited(hop, &failure.text, what);
+                }
+                failed(&failure.text)
+            })?;
+        let mut facts = session_info(stream.get_ref().1, checked);
+        match own.map(ClientCertificate::was_presented) {
+            Some(true) => facts.push_str(", own certificate shown"),
+            Some(false) => facts.push_str(", own certificate not asked for"),
+            None => {}
+        }
+        if hop.demand != TlsRequirement::Nothing {
+            let fault = self.testing_mode_violation(&hop.demand, stream.get_ref().1, &name);
+            tls_requirements::record_policy_result(&hop.demand, fault.is_none());
+            facts = match fault {
+                Some(fault) => format!("{facts}, MTA-STS testing would fail: {fault}"),
+                None => format!("{facts}, {}", hop.demand),
+            };
+        }
+        Ok((Box::new(stream), facts))
+    }
+
+    /// Returns how a connection would violate a `testing` policy if it were enforced.
+    fn testing_mode_violation(
+        &self,
+        demand: &TlsRequirement,
+        connection: &rustls::ClientConnection,
+        name: &ServerName<'_>,
+    ) -> Option<&'static str> {
+        let TlsRequirement::Testing { is_listed } = demand else {
+            return None;
+        };
+        if !is_listed {
+            return Some("host not listed");
+        }
+        let chain = connection.peer_certificates().unwrap_or_default();
+        let is_known = self.trust.for_pool().trusts(chain, name);
+        (!is_known).then_some("certificate not valid")
+    }
+
+    /// Returns a connector that verifies server certificates against the trusted CAs.
+    pub(crate) fn verifying_connector(&self) -> TlsConnector {
+        TlsConnector::from(self.trust.for_pool().verified)
+    }
+
+    /// Records a fallback to plaintext caused by `reason`.
+    pub(crate) fn record_plaintext_fallback(&self, hop: &Hop, reason: &str) {
+        metrics::counter!("postroad_delivery_clear_fallbacks_total").increment(1);
+        let what = "TLS with a next hop failed: this connection is made again in clear, the next one tries TLS first";
+        self.warn_rate_limited(hop, reason, what);
+    }
+
+    /// Records that a host stopped offering TLS. No policy requires it, so its mail is sent in
+    /// plaintext.
+    pub(crate) fn record_downgrade(&self, hop: &Hop) {
+        metrics::counter!("postroad_delivery_tls_downgrades_total").increment(1);
+        let what = "a next hop that had TLS gets mail in clear: its set-up has changed, or something on the way alters its replies";
+        self.warn_rate_limited(hop, "it no longer offers STARTTLS", what);
+    }
+
+    /// Logs a warning about a host, unless one was logged recently.
+    fn warn_rate_limited(&self, hop: &Hop, reason: &str, what: &str) {
+        let now = crate::clock::now();
+        // Ignore poisoning: no update can panic halfway.
+        let mut last_logged = self.last_logged.lock();
+        let lately = |at: &Instant| now.saturating_duration_since(*at) < HOST_LOG_INTERVAL;
+        if last_logged.get(&hop.address).is_some_and(lately) {
+            return;
+        }
+        if last_logged.len() >= LOGGED_HOSTS_MAX {
+            last_logged.clear();
+        }
+        last_logged.insert(hop.address, now);
+        tracing::warn!(host = hop.host, address = %hop.address, reason, "{what}");
+    }
+}
+
+/// Describes a failed handshake with an unconfigured host, omitting config advice.
+pub(crate) fn describe_handshake_error(error: &std::io::Error) -> String {
+    let mut failure = tls_failure::HandshakeFailure::from_io_error(error);
+    failure.strip_advice();
+    failure.text
+}
+
+/// Returns the STARTTLS mode for a host.
+pub(crate) fn starttls(hop: &Hop) -> Tls {
+    match hop.tls {
+        TlsPolicy::Off => Tls::Off,
+        TlsPolicy::Opportunistic => Tls::Opportunistic,
+        TlsPolicy::Encrypted | TlsPolicy::Required | TlsPolicy::Implicit => Tls::Required,
+    }
+}
+
+/// Returns whether a rejection's text mentions TLS.
+pub(crate) fn mentions_tls(text: &str) -> bool {
+    let text = text.to_ascii_lowercase();
+    ["tls", "ssl", "encrypt"]
+        .iter()
+        .any(|word| text.contains(word))
+}
+
+/// Describes a TLS session, such as `TLSv1.3 TLS_AES_256_GCM_SHA384, certificate not checked`.
+fn session_info(connection: &rustls::ClientConnection, checked: bool) -> String {
+    let version = match connection.protocol_version() {
+        Some(rustls::ProtocolVersion::TLSv1_2) => "TLSv1.2",
+        Some(rustls::ProtocolVersion::TLSv1_3) => "TLSv1.3",
+        _ => "TLS",
+    };
+    metrics::counter!("postroad_delivery_tls_sessions_total", "version" => version).increment(1);
+    let suite = connection.negotiated_cipher_suite();
+    let cipher = suite.and_then(|suite| suite.suite().as_str());
+    let checked = if checked { "checked" } else { "not checked" };
+    // Use the IANA name.
+    let cipher = cipher.unwrap_or_default().replace("TLS13_", "TLS_");
+    format!("{version} {cipher}, certificate {checked}")
+}

@@ -1,0 +1,104 @@
+//! Which CA bundles apply to a connection: the pool's, and the one that its host names.
+
+use std::sync::Arc;
+
+use resource::{CaBundle, Catalog, DeliverySettings, Target, TlsPolicy};
+use tls_client::{ClientCache, MissingCa, TlsClients};
+use tls_policy::TlsRequirement;
+
+use crate::live_config::LiveConfig;
+use crate::route::Hop;
+use crate::route::resolve::RouteKey;
+use crate::route::tls_requirements::is_sts_exception;
+
+/// Client configurations that follow the declared CA bundles.
+pub(crate) struct Trust {
+    configured: Arc<LiveConfig>,
+    cache: ClientCache,
+}
+
+impl Trust {
+    pub(crate) fn new(base: TlsClients, configured: Arc<LiveConfig>) -> Trust {
+        let cache = ClientCache::new(base);
+        Trust { configured, cache }
+    }
+
+    /// Returns the TLS clients for HTTPS and other connections that use only the pool's bundle. If
+    /// it is missing, only the base CAs are trusted.
+    pub(crate) fn for_pool(&self) -> TlsClients {
+        let name = self.configured.settings().ca;
+        let bundle = name.and_then(|name| self.bundle(name).ok());
+        self.cache.get(bundle.as_slice())
+    }
+
+    /// Returns the TLS clients for a connection to a hop.
+    pub(super) fn for_hop(&self, hop: &Hop) -> Result<TlsClients, MissingCa> {
+        Ok(self.cache.get(&self.bundles(hop)?))
+    }
+
+    /// Returns the CA bundles that a connection to a hop depends on. The pool's is included only if
+    /// the certificate must chain to a CA, so other mail does not wait for it.
+    pub(crate) fn bundles(&self, hop: &Hop) -> Result<Vec<CaBundle>, MissingCa> {
+        let needs_ca = checks_certificate(hop) && !matches!(hop.demand, TlsRequirement::Dane(_));
+        let pool = needs_ca.then(|| self.configured.settings().ca).flatten();
+        let names = pool.into_iter().chain(hop.ca.clone());
+        names.map(|name| self.bundle(name)).collect()
+    }
+
+    fn bundle(&self, name: Arc<str>) -> Result<CaBundle, MissingCa> {
+        let catalog = self.configured.catalog.borrow();
+        let found = catalog.as_ref().and_then(|all| all.ca_bundle(&name));
+        found.cloned().ok_or(MissingCa(name))
+    }
+}
+
+/// Returns whether a hop's certificate must be verified. Always true with a login, so that a
+/// password is sent only to the intended host.
+pub(super) fn checks_certificate(hop: &Hop) -> bool {
+    hop.login.is_some() || matches!(hop.tls, TlsPolicy::Required | TlsPolicy::Implicit)
+}
+
+/// What a new catalog changes about trust, so that mail that waited for it is retried at once.
+pub(crate) struct TrustChange<'a> {
+    catalogs: [&'a Catalog; 2],
+    settings: [DeliverySettings; 2],
+    pool_changed: bool,
+}
+
+impl<'a> TrustChange<'a> {
+    pub(crate) fn new(before: &'a Catalog, after: &'a Catalog) -> TrustChange<'a> {
+        let pool_bundle = |catalog: &Catalog| {
+            let name = catalog.delivery().ca;
+            name.map(|name| catalog.ca_bundle(&name).cloned())
+        };
+        TrustChange {
+            catalogs: [before, after],
+            settings: [before.delivery(), after.delivery()],
+            pool_changed: pool_bundle(before) != pool_bundle(after),
+        }
+    }
+
+    /// Whether a bundle that this next hop may depend on has changed.
+    pub(crate) fn affects_route(&self, via: &RouteKey) -> bool {
+        let [before, after] = self.catalogs;
+        let is_changed = |target: &Target| {
+            let name = target.ca.as_deref();
+            self.pool_changed
+                || name.is_some_and(|name| before.ca_bundle(name) != after.ca_bundle(name))
+        };
+        match via {
+            RouteKey::Mx(_) => false,
+            RouteKey::Site(site) => {
+                self.pool_changed && site.demands.contains(&TlsRequirement::Certificate)
+            }
+            RouteKey::Fixed(targets) => targets.iter().any(is_changed),
+            RouteKey::SmartHosts(hosts) => hosts.iter().any(|host| is_changed(&host.target)),
+        }
+    }
+
+    /// Whether this domain was added to or removed from `mtaStsExceptions`.
+    pub(crate) fn affects_domain(&self, domain: &str) -> bool {
+        let [before, after] = &self.settings;
+        is_sts_exception(before, domain) != is_sts_exception(after, domain)
+    }
+}

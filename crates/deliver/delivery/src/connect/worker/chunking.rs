@@ -1,0 +1,35 @@
+//! Falls back to DATA for hosts that advertise CHUNKING (RFC 3030) but fail at BDAT.
+
+use smtp::client::{Outcome, Stage};
+
+use super::Worker;
+use crate::clock::now;
+use crate::connect::connection::Connection;
+
+impl Worker {
+    /// Records whether BDAT failed in a transaction. Returns `true` if the host rejected the
+    /// command rather than the message, so that it may be resent with DATA immediately.
+    pub(super) fn should_retry_with_data(
+        &self,
+        connection: &Connection,
+        outcome: &Outcome,
+    ) -> bool {
+        let mut all = outcome.recipients.iter();
+        let sent = all.find(|one| (Stage::Data..=Stage::FinalDot).contains(&one.stage));
+        let Some(sent) = sent.filter(|_| connection.uses_bdat()) else {
+            return false;
+        };
+        let code = sent.reply.as_ref().map(|reply| reply.code);
+        // Errors of syntax and sequence (RFC 5321 section 4.2.2).
+        let is_refused = matches!(code, Some(500..=504));
+        // A host that stopped responding may have accepted the message, so it is retried like any
+        // ambiguous outcome.
+        if is_refused || code.is_none() {
+            let hop = &connection.hop;
+            self.parts.habits.note_failed_chunking(hop.address, now());
+            metrics::counter!("postroad_delivery_chunking_failed_total").increment(1);
+            tracing::info!(host = hop.host, address = %hop.address, code, "BDAT failed with a next hop; new connections to it use DATA");
+        }
+        is_refused && !sent.ambiguous
+    }
+}

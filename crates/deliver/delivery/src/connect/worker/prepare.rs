@@ -1,0 +1,144 @@
+//! Prepares an item for sending: its signatures and the message in a form that the next hop
+//! accepts.
+
+use bytes::Bytes;
+use message::ReversePath;
+use message::mime::NextHopSupport;
+use proto::v1;
+use smtp::client::Transaction;
+
+use super::Worker;
+use crate::attempt::{AttemptInfo, DeliveryItem};
+use crate::connect::connection::Connection;
+use crate::connect::null_sender;
+use crate::content::body::Body;
+use crate::content::dkim;
+use crate::content::form::MessageForm;
+use crate::content::header_edit::{Editor, HeaderEdit};
+use crate::intake::restrictions;
+use crate::route::guard;
+
+/// Everything needed to run one transaction.
+pub(super) struct PreparedTransaction {
+    pub(super) transaction: Transaction,
+    /// Header fields to prepend, if any.
+    pub(super) fields: Option<Bytes>,
+    pub(super) body: Body,
+    /// Edits the header as chunks of `body` pass through.
+    pub(super) editor: Editor,
+    /// Selectors of the DKIM keys that signed.
+    pub(super) selectors: Vec<String>,
+    /// Whether the null sender may be replaced with an address if the host rejects it.
+    pub(super) has_substitute: bool,
+}
+
+impl Worker {
+    /// Prepares a transaction, or returns the result for an item that cannot be sent now. Such a
+    /// failure is not the host's fault, so the connection stays usable.
+    pub(super) async fn prepare(
+        &self,
+        connection: &Connection,
+        work: &DeliveryItem,
+    ) -> Result<PreparedTransaction, v1::RecipientResult> {
+        let hold = |enhanced: &str, text: &str| v1::RecipientResult {
+            never_reached: true,
+            ..AttemptInfo::default().deferred(enhanced, text)
+        };
+        let unread = |text: String| hold("4.3.0", &text);
+        let catalog = self
+            .parts
+            .configured
+            .catalog
+            .borrow()
+            .clone()
+            .unwrap_or_default();
+        if let Some(sender) = guard::foreign_sender(&catalog, &connection.hop, work.tenant()) {
+            let text = format!(
+                "the smart host's sender {sender} is in a domain of another tenant; change it in the RelayDomain"
+            );
+            return Err(hold("4.3.5", &text));
+        }
+        let (queue, hop) = (&self.parts.queue, &connection.hop);
+        let Some(mut fields) = restrictions::first_field(&catalog, hop, work) else {
+            let text = "delivery.catch has changed; the next attempt goes to the inbox";
+            return Err(hold("4.3.5", text));
+        };
+        let edit = HeaderEdit::for_hop(hop);
+        let (signatures, configured) = (&self.parts.signatures, &self.parts.configured);
+        let signed = signatures
+            .sign(queue, configured, work, &edit, &hop.rewrites)
+            .await;
+        let signed = signed.map_err(unread)?;
+        if signed.must_wait {
+            return Err(hold("4.3.5", "dkim key missing"));
+        }
+        let mut transaction = work.transaction(hop).map_err(|text| {
+            let shown = self.parts.configured.log_addresses().redact(&text);
+            tracing::error!(item = %work.item, text = %shown, "the queue's item cannot be sent; look at it with `postroad queue show`");
+            AttemptInfo::default().deferred("4.3.0", &text)
+        })?;
+        let form = match signed.fields.is_empty() {
+            false => signed.form,
+            true => {
+                let offered = connection.extensions();
+                let takes = NextHopSupport {
+                    eight_bit: offered.eight_bit,
+                    utf8_header: offered.smtputf8,
+                };
+                let form = MessageForm::for_next_hop(queue, work, takes).await;
+                form.map_err(unread)?
+            }
+        };
+        form.update_transaction(&mut transaction);
+        fields.extend(Vec::from(signed.fields));
+        let was_null = transaction.envelope.return_path.mailbox().is_none();
+        if let Some(address) = &hop.sender {
+            let path = ReversePath::parse(address, true);
+            transaction.envelope.return_path =
+                path.map_err(|error| hold("4.3.5", &format!("the smart host's sender: {error}")))?;
+            let mut body = Body::new(work, &form);
+            let mut editor = Editor::new(edit.clone());
+            // Do a dry run over the header to compute the size.
+            while !editor.is_done() {
+                let (piece, last) = body.next(queue, work).await.map_err(unread)?;
+                let read = piece.len() as u64;
+                transaction.size += editor.push(piece, last).len() as u64;
+                transaction.size = transaction.size.saturating_sub(read);
+            }
+        } else {
+            let path = &mut transaction.envelope.return_path;
+            if let Some(field) = self.parts.returned.sign_return_path(work, path).await {
+                fields.extend_from_slice(field.as_bytes());
+            }
+        }
+        let mut has_substitute = false;
+        if was_null && hop.smart_host {
+            let header = dkim::read_header(queue, work).await.map_err(unread)?;
+            let header = header.as_ref().map_or(&[][..], |header| header.block());
+            let envelope = &mut transaction.envelope;
+            let message = work
+                .handout
+                .message
+                .as_ref()
+                .filter(|_| hop.sender.is_none());
+            match message.and_then(|message| null_sender::substitute(&catalog, message, header)) {
+                Some(address) if work.null_sender_refused_by.as_ref() == Some(&hop.host) => {
+                    envelope.return_path = ReversePath::Mailbox(address);
+                }
+                found => has_substitute = found.is_some(),
+            }
+            if envelope.return_path.mailbox().is_some() {
+                fields.extend_from_slice(null_sender::prevent_replies(envelope, header).as_bytes());
+            }
+        }
+        transaction.size += fields.len() as u64;
+        Ok(PreparedTransaction {
+            transaction,
+            has_substitute,
+            fields: (!fields.is_empty()).then(|| fields.into()),
+            body: Body::new(work, &form),
+            editor: Editor::new(edit),
+            selectors: signed.selectors,
+        })
+    }
+}

@@ -1,0 +1,248 @@
+//! Applies reply rules, which let a rejection throttle the provider's other mail or change the
+//! recipient's verdict.
+
+use events::Reason;
+use message::EnhancedCode;
+use proto::v1;
+use resource::pacing::{EchoedNames, ReplyAction, ReplyRule};
+use smtp::client::{Outcome, Stage, Verdict};
+
+use super::{Parts, Worker};
+use crate::attempt::{self, DeliveryItem};
+use crate::clock::now;
+use crate::intake::suppress;
+use crate::route::Hop;
+
+/// Maximum bytes of a reply shared with other nodes and operators.
+const REPLY_BYTES_MAX: usize = 200;
+/// After this many attempts a message is no longer retried early, because the rejection may be
+/// about the message itself.
+const EARLY_ATTEMPTS_MAX: u32 = 2;
+
+/// The throttling effect of a rejection.
+pub(super) enum ThrottleEffect {
+    No,
+    /// The provider's connection limit is reached, across all its hosts.
+    TooManyConnections,
+    Throttled,
+}
+
+/// Reply rule actions that override verdicts, by recipient.
+pub(super) struct VerdictOverrides(Vec<(u32, ReplyAction)>);
+
+impl VerdictOverrides {
+    /// Returns whether any recipient is bounced, in which case no other connection is tried.
+    pub(super) fn is_final(&self) -> bool {
+        let returns = |(_, action): &(u32, ReplyAction)| {
+            matches!(action, ReplyAction::Return | ReplyAction::Suppress)
+        };
+        self.0.iter().any(returns)
+    }
+
+    pub(super) fn apply(
+        self,
+        results: &mut [v1::RecipientResult],
+        work: &DeliveryItem,
+        hop: &Hop,
+        parts: &Parts,
+    ) {
+        for (recipient, action) in self.0 {
+            let Some(result) = results.iter_mut().find(|one| one.recipient == recipient) else {
+                continue;
+            };
+            if !matches!(action, ReplyAction::Return | ReplyAction::Suppress) {
+                attempt::make_deferred(result);
+                continue;
+            }
+            result.set_verdict(v1::Verdict::Failed);
+            result.enhanced = format!("5{}", result.enhanced.get(1..).unwrap_or(".0.0"));
+            if action == ReplyAction::Suppress {
+                result.reason = Reason::UnknownRecipient as u32;
+                let note = format!("{} {} {}", hop.host, result.code, result.text);
+                let catalog = parts
+                    .configured
+                    .catalog
+                    .borrow()
+                    .clone()
+                    .unwrap_or_default();
+                if let Some(entry) =
+                    suppress::entry_for_reply_rule(&catalog, work, recipient, &note)
+                {
+                    let add = suppress::add(parts.queue.clone(), entry);
+                    parts.lifecycle.spawn(add);
+                }
+            }
+        }
+    }
+}
+
+impl Worker {
+    /// Applies the reply rules to a transaction's rejections.
+    pub(super) fn apply_reply_rules(
+        &mut self,
+        work: &DeliveryItem,
+        outcome: &Outcome,
+        hop: &Hop,
+    ) -> Option<VerdictOverrides> {
+        let each = work.handout.recipients.iter().zip(&outcome.recipients);
+        let mut refused = each
+            .filter(|(_, one)| one.verdict != Verdict::Delivered && !one.ambiguous)
+            .peekable();
+        refused.peek()?;
+        let sender = work.handout.message.iter().map(|one| &*one.return_path);
+        let recipients = work.handout.recipients.iter().map(|one| &*one.address);
+        let names = sender.chain(recipients).chain([&*hop.host]);
+        let names = self.parts.limits.rules().pacing.echoed_names(names);
+        let mut ruling = Vec::new();
+        // A host that accepted the message for any recipient is not throttling.
+        let mut throttle_handled = attempt::any_accepted(outcome);
+        for (recipient, refusal) in refused {
+            let Some(reply) = &refusal.reply else {
+                continue;
+            };
+            let Some(rule) = self.matching_rule(&names, reply.code, reply.enhanced, &reply.text)
+            else {
+                continue;
+            };
+            if !throttle_handled {
+                let text = format!(
+                    "{} {}",
+                    reply.code,
+                    attempt::with_enhanced_code(Some(reply), &reply.text)
+                );
+                let subject = (work.tenant(), &*recipient.address);
+                throttle_handled =
+                    !matches!(self.signal(&rule, subject, &text), ThrottleEffect::No);
+            }
+            let is_about_one = refusal.stage == Stage::Rcpt || outcome.recipients.len() == 1;
+            match rule.action {
+                // The reply does not say which recipient it means.
+                ReplyAction::Suppress if !is_about_one => {
+                    ruling.push((recipient.recipient, ReplyAction::Return))
+                }
+                ReplyAction::Return | ReplyAction::Suppress => {
+                    ruling.push((recipient.recipient, rule.action))
+                }
+                // For built-in rules, the table in `smtp` decides whether a reply bounces.
+                action if !rule.built_in => ruling.push((recipient.recipient, action)),
+                _ => {}
+            }
+        }
+        Some(VerdictOverrides(ruling))
+    }
+
+    /// Applies the reply rules to a rejected session, in which no mail was offered.
+    pub(super) fn apply_session_reply_rules(
+        &mut self,
+        failure: &v1::RecipientResult,
+    ) -> ThrottleEffect {
+        let (code, enhanced) = (failure.code as u16, EnhancedCode::parse(&failure.enhanced));
+        let host = [&*failure.remote_host];
+        let names = self.parts.limits.rules().pacing.echoed_names(host);
+        // A cached login failure involves no connection and says nothing about throttling.
+        let rule = self
+            .matching_rule(&names, code, enhanced, &failure.text)
+            .filter(|_| !failure.never_reached);
+        match rule {
+            Some(rule) => self.signal(&rule, ("", ""), &format!("{code} {}", failure.text)),
+            None => ThrottleEffect::No,
+        }
+    }
+
+    /// Defers one item with the throttling reply, so that operators can see it. The others wait for
+    /// the pause to end.
+    pub(super) fn defer_throttled(&mut self, failure: &v1::RecipientResult) {
+        let carried = self.reconnect_item.take().map(|(work, _)| work);
+        if let Some(work) = carried.or_else(|| self.next_hop.pop()) {
+            let results = work.results_for_all(&v1::RecipientResult {
+                never_reached: true,
+                ..failure.clone()
+            });
+            self.end_attempt(work, results, None);
+        }
+    }
+
+    /// Schedules a throttled item for retry as soon as the provider accepts mail.
+    pub(super) fn retry_when_accepting(&self, work: &DeliveryItem) {
+        if work.handout.attempts < EARLY_ATTEMPTS_MAX {
+            self.next_hop.track_unattempted(work);
+        }
+    }
+
+    fn matching_rule(
+        &self,
+        names: &EchoedNames,
+        code: u16,
+        enhanced: Option<EnhancedCode>,
+        text: &str,
+    ) -> Option<ReplyRule> {
+        let pacing = &self.parts.limits.rules().pacing;
+        let provider = self.next_hop.via.provider();
+        let rule = pacing
+            .rule_ignoring(names, provider, code, enhanced, text)?
+            .clone();
+        let provider = &self.next_hop.provider;
+        let name = if provider.is_named {
+            provider.name()
+        } else {
+            "other"
+        };
+        metrics::counter!("postroad_reply_rules_total", "provider" => name.to_owned(), "rule" => rule.name.to_string()).increment(1);
+        Some(rule)
+    }
+
+    /// Signals throttling to this node and the allocator. `tenant` and `recipient` identify the
+    /// mail that was rejected.
+    fn signal(
+        &mut self,
+        rule: &ReplyRule,
+        (tenant, recipient): (&str, &str),
+        reply: &str,
+    ) -> ThrottleEffect {
+        let via = &self.next_hop.via;
+        let (kind, tenant) = match rule.action {
+            _ if !via.is_one_receiver() => return ThrottleEffect::No,
+            ReplyAction::SlowDown => (v1::SignalKind::SlowDown, ""),
+            ReplyAction::PauseProvider => (v1::SignalKind::Pause, ""),
+            ReplyAction::PauseSender if !tenant.is_empty() => (v1::SignalKind::Pause, tenant),
+            // For a single site, each node's connection window learns the limit.
+            ReplyAction::FewerConnections if via.provider().is_some() => {
+                (v1::SignalKind::FewerConnections, "")
+            }
+            _ => return ThrottleEffect::No,
+        };
+        // Mask the address, because other tenants see the reply in `queue list`.
+        let reply = message::AddressDetail::Domain
+            .redact_reply(reply, recipient)
+            .replace('\n', " ");
+        let (provider, is_crowded) = (
+            &self.next_hop.provider,
+            kind == v1::SignalKind::FewerConnections,
+        );
+        if self.next_hop.should_log_setup_rejection(now()) {
+            let reply = self.parts.configured.log_addresses().redact(&reply);
+            tracing::warn!(provider = provider.name(), rule = %rule.name, tenant, %reply,
+                "the provider asks for reply_rules; `postroad why` shows what holds its mail back");
+        }
+        let signal = v1::ProviderSignal {
+            provider: provider.key.to_string(),
+            kind: kind.into(),
+            tenant: tenant.to_owned(),
+            pause_ms: if is_crowded {
+                0
+            } else {
+                pacing::millis(rule.pause)
+            },
+            rule: rule.name.to_string(),
+            reply: reply[..reply.floor_char_boundary(REPLY_BYTES_MAX)].to_owned(),
+            accepted: provider.recently_accepted(now()),
+        };
+        self.parts.limits.signal(signal, now());
+        self.is_throttled = !is_crowded;
+        if is_crowded {
+            ThrottleEffect::TooManyConnections
+        } else {
+            ThrottleEffect::Throttled
+        }
+    }
+}

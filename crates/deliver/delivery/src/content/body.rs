@@ -1,0 +1,125 @@
+//! Streams a message body to the next hop in bounded chunks, converting it if needed and verifying
+//! it before the end.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use message::BodyVerifier;
+use message::mime::Rewriter;
+use rpc::QueueClient;
+
+use crate::attempt::DeliveryItem;
+use crate::clock::now;
+use crate::content::form::{ConversionStats, MessageForm};
+
+/// Chunk size for large bodies: the maximum that one Fetch returns.
+const FETCH_BYTES: u32 = 1024 * 1024;
+
+/// Reads a message body from the handout, or from the queue in chunks.
+pub(crate) struct Body {
+    /// `None` if the handout has no body digest.
+    check: Option<BodyVerifier>,
+    form: MessageForm,
+    transform: Transform,
+    offset: u64,
+    size: u64,
+    started: Instant,
+}
+
+/// The transformation applied to each chunk.
+enum Transform {
+    Whole,
+    Rewrite(Option<Box<Rewriter>>),
+}
+
+impl Body {
+    pub(crate) fn new(work: &DeliveryItem, form: &MessageForm) -> Body {
+        let message = work.handout.message.as_ref();
+        let size = message.map_or(0, |message| message.size);
+        let digest = message.and_then(proto::body_digest);
+        let (form, transform) = match form {
+            MessageForm::Whole => (MessageForm::Whole, Transform::Whole),
+            MessageForm::Converted(plan, _) => (
+                MessageForm::Converted(plan.clone(), ConversionStats::default()),
+                Transform::Rewrite(Some(Box::new(Rewriter::new(plan.clone())))),
+            ),
+        };
+        Body {
+            check: digest.map(BodyVerifier::new),
+            form,
+            transform,
+            offset: 0,
+            size,
+            started: now(),
+        }
+    }
+
+    /// Returns the next chunk to send, and whether it is the last.
+    pub(crate) async fn next(
+        &mut self,
+        queue: &QueueClient,
+        work: &DeliveryItem,
+    ) -> Result<(Bytes, bool), String> {
+        let inline = &work.handout.body;
+        let bytes = if !inline.is_empty() || self.size == 0 {
+            inline.clone()
+        } else {
+            let length = u32::try_from(self.size - self.offset)
+                .unwrap_or(u32::MAX)
+                .min(FETCH_BYTES);
+            let fetched = queue
+                .fetch(work.shard, work.item.message, self.offset, length)
+                .await;
+            fetched.map_err(|error| format!("the body cannot be read from the queue: {error}"))?
+        };
+        if bytes.is_empty() && self.offset < self.size {
+            return Err(format!(
+                "the queue's body ends at {} of {} octets",
+                self.offset, self.size
+            ));
+        }
+        let last = self.offset + bytes.len() as u64 >= self.size;
+        if let Some(check) = &mut self.check {
+            check.update(&bytes);
+        }
+        self.offset += bytes.len() as u64;
+        let sent = match &mut self.transform {
+            Transform::Whole => bytes,
+            Transform::Rewrite(rewriter) => rewrite(rewriter, &bytes, last),
+        };
+        if let MessageForm::Converted(_, written) = &mut self.form {
+            written.bytes += sent.len() as u64;
+            written.eight_bit |= !sent.is_ascii();
+        }
+        Ok((sent, last))
+    }
+
+    /// Returns the output form. Its size and 8-bit flag are complete once the whole body is read.
+    pub(crate) fn form(self) -> MessageForm {
+        self.form
+    }
+
+    /// Verifies that the data read matches the size and digest accepted by the edge node.
+    pub(crate) fn check(&self, work: &DeliveryItem) -> Result<(), String> {
+        let holds = self.check.as_ref().is_some_and(BodyVerifier::is_valid);
+        if holds && self.offset == self.size {
+            return Ok(());
+        }
+        metrics::counter!("postroad_bodies_damaged_total").increment(1);
+        tracing::error!(item = %work.item, shard = work.shard, octets = self.offset, seconds = (now() - self.started).as_secs(),
+            "the body does not have the digest that it was accepted with: it is not sent; check the queue nodes' disks");
+        Err("the message's body is damaged in the queue".into())
+    }
+}
+
+fn rewrite(rewriter: &mut Option<Box<Rewriter>>, piece: &[u8], last: bool) -> Bytes {
+    let Some(mut now) = rewriter.take() else {
+        return Bytes::new();
+    };
+    let mut out = now.push(piece);
+    match last {
+        true => out.extend(now.finish()),
+        false => *rewriter = Some(now),
+    }
+    out.into()
+}

@@ -1,0 +1,307 @@
+//! Signatures at delivery (RFC 6376; Ed25519: RFC 8463): both algorithms, relaxed/relaxed, in front of the message. What next hops may not
+//! take in it is converted before that, once (`form.rs`).
+//! The signature covers the header as `header_edit.rs` changes it for a smart host.
+//! No other byte changes after signing.
+//!
+//! `d=` is the domain of the header From, and only if the message's tenant owned it when the message was accepted. A message is signed
+//! once, for all its items in this node's hand ([`Signatures`]); another node, or a later attempt, signs again. What a principal brought
+//! and leaves unsigned is counted and logged with the reason.
+//!
+//! ```text
+//! keys.rs    SigningKeys: whose mail is signed with what; fed from files (files.rs) or from the control group
+//! header.rs  which fields are signed, and whose domain answers       (pure)
+//! body.rs    the body in its relaxed form, piece by piece           (pure)
+//! sign.rs    the DKIM-Signature fields
+//! reading.rs reads the message that is signed
+//! unsigned.rs why a message has no signature
+//! ```
+//! mail-auth's own canonicalization of bodies is not used: that of 0.13.3 keeps empty lines at the end whose white space was
+//! taken away (RFC 6376 section 3.4.4), and it would read a message once for each key. It has no way either to sign a field's absence
+//! where one is present.
+
+mod body;
+mod files;
+mod header;
+mod keys;
+mod reading;
+mod sign;
+mod unsigned;
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use lease::sharing::{RewrittenFields, SignatureScope};
+use message::{Mailbox, Ulid};
+use parking_lot::{Mutex, MutexGuard};
+use proto::v1;
+use resource::{AcceptanceInfo, Catalog};
+use rpc::QueueClient;
+use tokio::sync::watch;
+
+pub use self::keys::{Algorithm, MissingKey, SigningKey, SigningKeys};
+use crate::attempt::DeliveryItem;
+use crate::content::form::MessageForm;
+use crate::content::header_edit::HeaderEdit;
+use crate::content::signature::{Signature, SigningResult};
+use crate::live_config::LiveConfig;
+pub use files::watch_keys;
+use header::Header;
+use reading::MessageReader;
+use unsigned::Reason;
+
+/// Minimum table size at which unreferenced signatures are removed.
+const SWEEP_THRESHOLD: usize = 1024;
+
+/// Creates and caches the DKIM signatures of leased messages.
+#[derive(Debug)]
+pub(crate) struct Signatures {
+    keys: watch::Receiver<Arc<SigningKeys>>,
+    held: Mutex<SignatureTable>,
+}
+
+/// Weak references to signatures. The leased items own them.
+#[derive(Debug, Default)]
+struct SignatureTable {
+    messages: HashMap<SignatureScope, Weak<Signature>>,
+    sweep_at: usize,
+}
+
+impl Signatures {
+    pub(crate) fn new(keys: watch::Receiver<Arc<SigningKeys>>) -> Signatures {
+        Signatures {
+            keys,
+            held: Mutex::default(),
+        }
+    }
+
+    /// Returns the signature slot shared by a message's leased items that have the same owner.
+    pub(crate) fn slot_for(&self, message: Ulid, handout: &v1::Handout) -> Arc<Signature> {
+        let scope = SignatureScope::for_handout(message, handout);
+        let mut held = self.held();
+        if let Some(found) = held.messages.get(&scope).and_then(Weak::upgrade) {
+            return found;
+        }
+        if held.messages.len() >= held.sweep_at.max(SWEEP_THRESHOLD) {
+            held.messages.retain(|_, weak| weak.strong_count() > 0);
+            held.sweep_at = 2 * held.messages.len();
+        }
+        let fresh = Arc::new(Signature::default());
+        held.messages.insert(scope, Arc::downgrade(&fresh));
+        fresh
+    }
+
+    /// Signs an item's message after applying `edit`, omitting the `rewritten` fields.
+    ///
+    /// # Errors
+    /// The body is currently unreadable.
+    pub(crate) async fn sign(
+        &self,
+        queue: &QueueClient,
+        configured: &LiveConfig,
+        work: &DeliveryItem,
+        edit: &HeaderEdit,
+        rewritten: &RewrittenFields,
+    ) -> Result<SigningResult, String> {
+        let keys = self.keys.borrow().clone();
+        if keys.is_empty() {
+            return Ok(SigningResult::default());
+        }
+        let signature = work.signature.slot(edit, rewritten);
+        let made = signature
+            .get_or_try_init(|| sign_message(queue, configured, work, &keys, edit, rewritten));
+        made.await.cloned()
+    }
+
+    fn held(&self) -> MutexGuard<'_, SignatureTable> {
+        // Ignore poisoning: no update can panic halfway.
+        self.held.lock()
+    }
+}
+
+/// Reads a message's original header. Returns `None` if it is malformed.
+///
+/// # Errors
+/// The body is currently unreadable.
+pub(crate) async fn read_header(
+    queue: &QueueClient,
+    work: &DeliveryItem,
+) -> Result<Option<Header>, String> {
+    let message = MessageReader::begin(queue, work, &MessageForm::Whole).await?;
+    Ok(message.map(|message| message.header))
+}
+
+/// Reads the message once and signs it.
+async fn sign_message(
+    queue: &QueueClient,
+    configured: &LiveConfig,
+    work: &DeliveryItem,
+    keys: &SigningKeys,
+    edit: &HeaderEdit,
+    rewritten: &RewrittenFields,
+) -> Result<SigningResult, String> {
+    let metadata = work.handout.message.as_ref();
+    // Sign only authorized submissions and the queue's own DSNs. Anyone can put the tenant's domain
+    // in From of an inbound message.
+    let Some(metadata) = metadata.filter(|m| m.has_principal || m.is_report) else {
+        return Ok(SigningResult::default());
+    };
+    let unsigned = |reason, domain: &str| {
+        unsigned::report_unsigned(work, reason, domain);
+        Ok(SigningResult::default())
+    };
+    // A malformed header is sent unchanged and unsigned, since no signature over it would verify.
+    let Some(message) = MessageReader::begin(queue, work, &MessageForm::Whole).await? else {
+        return unsigned(Reason::Header, "");
+    };
+    let author = match message.header.edited(edit) {
+        Some(header) if edit.single_signature && header.has("DKIM-Signature") => {
+            return Ok(SigningResult::default());
+        }
+        Some(header) => header.author_domain(),
+        None => Err(Reason::Header),
+    };
+    let author = match author {
+        Ok(author) => author,
+        Err(reason) => return unsigned(reason, ""),
+    };
+    let catalog = configured.catalog.borrow().clone().unwrap_or_default();
+    let sender = Mailbox::parse(&metadata.return_path, true).ok();
+    let sender = sender.map(|sender| sender.destination());
+    let accepted = AcceptanceInfo {
+        tenant: &metadata.tenant,
+        at_ms: metadata.arrived_ms,
+        sender_domain: sender.as_ref().map_or("", |domain| domain.as_str()),
+    };
+    let found = if metadata.is_report {
+        // The pool's `sender` may be in any tenant's domain.
+        let is_foreign = catalog
+            .owner_of(&author)
+            .is_some_and(|owner| *owner != *metadata.tenant);
+        keys_for_dsn(&catalog, &author, accepted, keys)
+            .filter(|_| edit.sender.is_none() || !is_foreign)
+    } else {
+        keys_for_author(&catalog, &author, accepted, keys).or_else(|| {
+            let test_keys = keys.for_domain(&metadata.tenant, configured.config.test_domain?)?;
+            Some((author.clone(), test_keys))
+        })
+    };
+    let Some((domain, keys)) = found else {
+        return unsigned(Reason::OtherDomain, &author);
+    };
+    if keys.signing.is_empty() {
+        return Ok(handle_missing_key(work, &domain, keys));
+    }
+    let whole = match message.finish(queue, work).await? {
+        None => MessageReader::converted(queue, work).await?,
+        whole => whole,
+    };
+    let signed = whole.and_then(|whole| {
+        let fields = whole
+            .header
+            .edited(edit)?
+            .signed_fields(&keys.sign_headers, rewritten)?;
+        Some((fields, whole))
+    });
+    let Some((fields, whole)) = signed else {
+        return unsigned(Reason::Header, &author);
+    };
+    // RSA keys come first.
+    let count = if edit.single_signature {
+        1
+    } else {
+        keys.signing.len()
+    };
+    let signed = sign::fields(
+        &domain,
+        &keys.signing[..count],
+        fields,
+        whole.hash,
+        unix_seconds(),
+    );
+    Ok(match signed.selectors.is_empty() {
+        true => handle_missing_key(work, &domain, keys),
+        false => SigningResult {
+            form: whole.form,
+            ..signed
+        },
+    })
+}
+
+/// Handles a domain with no usable key: the message is sent unsigned or deferred.
+fn handle_missing_key(work: &DeliveryItem, domain: &str, keys: &keys::DomainKeys) -> SigningResult {
+    let must_wait = keys.missing == MissingKey::Defer;
+    metrics::counter!("postroad_signatures_missing_total").increment(1);
+    match must_wait {
+        true => tracing::warn!(item = %work.item, domain, "the message waits for a DKIM key"),
+        false => unsigned::report_unsigned(work, Reason::NoKey, domain),
+    }
+    SigningResult {
+        must_wait,
+        ..SigningResult::default()
+    }
+}
+
+/// Returns the signing domain and keys for an author domain. Under a wildcard, the signing domain
+/// is the wildcard's parent, which has the DNS records. The parent's own keys are used until the
+/// wildcard has some.
+fn keys_for_author<'k>(
+    catalog: &Catalog,
+    author: &str,
+    accepted: AcceptanceInfo<'_>,
+    keys: &'k SigningKeys,
+) -> Option<(String, &'k keys::DomainKeys)> {
+    let usable = |declared: &str, author: &str| {
+        let found = keys.for_domain(accepted.tenant, declared);
+        found.filter(|_| catalog.may_sign(declared, author, accepted))
+    };
+    if let Some(found) = usable(author, author) {
+        return Some((author.to_owned(), found));
+    }
+    let wildcard = match catalog.outbound_declaration(author) {
+        Some(declared) => declared.to_owned(),
+        // The wildcard may have been removed while the message was queued.
+        None => resource::wildcards_of(author).find(|one| usable(one, author).is_some())?,
+    };
+    let found = usable(&wildcard, author)?;
+    let above = resource::apex(&wildcard);
+    let own = usable(above, above).filter(|own| !own.signing.is_empty());
+    let found = own.filter(|_| found.signing.is_empty()).unwrap_or(found);
+    Some((above.to_owned(), found))
+}
+
+/// Returns the signing domain and keys for a DSN: the author's domain, or the nearest ancestor with
+/// keys. A wildcard's keys are published at its parent.
+///
+/// Only the domain owner's keys are used. The owner is another tenant only for the relay's own
+/// name. Without a key the DSN is sent unsigned, because a late one is useless.
+fn keys_for_dsn<'k>(
+    catalog: &Catalog,
+    author: &str,
+    accepted: AcceptanceInfo<'_>,
+    keys: &'k SigningKeys,
+) -> Option<(String, &'k keys::DomainKeys)> {
+    let owner = catalog.owner_of(author);
+    let usable = |declared: &str| {
+        keys.for_domain_all_tenants(declared)
+            .find_map(|(tenant, found)| {
+                let accepted = AcceptanceInfo { tenant, ..accepted };
+                let may_sign = owner.is_none_or(|owner| owner == tenant)
+                    && catalog.may_sign(declared, author, accepted);
+                (may_sign && !found.signing.is_empty()).then_some(found)
+            })
+    };
+    let mut above = std::iter::successors(Some(author), |domain| Some(domain.split_once('.')?.1));
+    above.find_map(|domain| {
+        let found = usable(domain).or_else(|| usable(&format!("*.{domain}")))?;
+        Some((domain.to_owned(), found))
+    })
+}
+
+fn unix_seconds() -> u64 {
+    std::time::SystemTime::now()
+        .duration_since(std::time::SystemTime::UNIX_EPOCH)
+        .map_or(0, |since| since.as_secs())
+}
+
+#[cfg(test)]
+mod tests;

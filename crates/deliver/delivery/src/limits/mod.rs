@@ -1,0 +1,130 @@
+//! Rate limits and pauses beyond the node's own settings: the current rules, and the providers that
+//! it has mail for.
+
+pub(crate) mod connections;
+mod flow;
+pub(crate) mod pacer;
+pub(crate) mod parking;
+mod provider;
+pub(crate) mod quota;
+mod rules;
+pub(crate) mod window;
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use proto::v1;
+use resource::Catalog;
+use tokio::sync::Notify;
+
+pub(crate) use flow::{Capacity, Flow, Seat};
+pub(crate) use provider::Provider;
+pub(crate) use rules::{EffectiveLimits, Rules};
+
+use crate::route::resolve::RouteKey;
+
+/// Maximum throttle signals queued for the allocator. Further ones pause only this node.
+const SIGNALS_MAX: usize = 1_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Limits {
+    rules: Mutex<Arc<Rules>>,
+    /// The rules' revision, so that a next hop can check for changes without locking.
+    revision: AtomicU64,
+    providers: Mutex<HashMap<Arc<str>, Arc<Provider>>>,
+    signals: Mutex<Vec<v1::ProviderSignal>>,
+    nodes: AtomicU32,
+    pub(crate) capacity: Arc<Capacity>,
+    /// Pseudo-provider for flows across all providers, which pool limits, tenant limits and manual
+    /// pauses apply to.
+    all_providers: OnceLock<Arc<Provider>>,
+    /// Notified when the allocator needs a new report from this node.
+    pub(crate) report_needed: Notify,
+}
+
+impl Limits {
+    pub(crate) fn rules(&self) -> Arc<Rules> {
+        self.rules.lock().clone()
+    }
+
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn change(&self, change: impl FnOnce(&mut Rules)) {
+        let mut rules = self.rules.lock();
+        let changed = Arc::make_mut(&mut rules);
+        change(changed);
+        changed.revision += 1;
+        self.revision.store(changed.revision, Ordering::Release);
+    }
+
+    pub(crate) fn apply_catalog(&self, catalog: &Catalog) {
+        self.change(|rules| rules.apply_catalog(catalog));
+    }
+
+    /// Returns the number of delivery nodes, as reported by the queue.
+    pub(crate) fn nodes(&self) -> u32 {
+        self.nodes.load(Ordering::Relaxed).max(1)
+    }
+
+    pub(crate) fn set_nodes(&self, nodes: u32) {
+        self.nodes.store(nodes, Ordering::Relaxed);
+    }
+
+    /// Returns the provider that runs a route's hosts.
+    pub(crate) fn provider(&self, via: &RouteKey) -> Arc<Provider> {
+        let key = provider::key(via);
+        let mut providers = self.providers.lock();
+        let new = || Arc::new(Provider::new(key.clone(), via, self.capacity.clone()));
+        providers.entry(key.clone()).or_insert_with(new).clone()
+    }
+
+    pub(crate) fn all_providers(&self) -> &Arc<Provider> {
+        let new = || {
+            Provider::new(
+                "*".into(),
+                &RouteKey::Fixed(Vec::new()),
+                self.capacity.clone(),
+            )
+        };
+        self.all_providers.get_or_init(|| Arc::new(new()))
+    }
+
+    /// The providers that have metrics of their own.
+    pub(crate) fn named_providers(&self) -> Vec<Arc<Provider>> {
+        let providers = self.providers.lock();
+        let named = providers.values().filter(|provider| provider.is_named);
+        named.cloned().collect()
+    }
+
+    /// Forgets the providers that no next hop and no parked lane refers to.
+    pub(crate) fn forget_unused(&self) {
+        self.all_providers().prune_flows();
+        let is_used = |one: &Arc<Provider>| !one.prune_flows() || Arc::strong_count(one) > 1;
+        self.providers
+            .lock()
+            .retain(|_, provider| is_used(provider));
+    }
+
+    /// Records that a provider is throttling. This node pauses immediately, and the others learn of
+    /// it through the allocator.
+    pub(crate) fn signal(&self, signal: v1::ProviderSignal, now: Instant) {
+        if signal.pause_ms > 0 {
+            let until = now + Duration::from_millis(signal.pause_ms.into());
+            self.change(|rules| rules.pause_locally(&signal, until));
+        }
+        let mut signals = self.signals.lock();
+        if signals.len() < SIGNALS_MAX {
+            signals.push(signal);
+        }
+        self.report_needed.notify_one();
+    }
+
+    pub(crate) fn take_signals(&self) -> Vec<v1::ProviderSignal> {
+        std::mem::take(&mut self.signals.lock())
+    }
+}

@@ -1,0 +1,237 @@
+//! Builds this node's response to `postroad why`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use proto::v1;
+use resource::{Catalog, SmartHost};
+use tls_policy::TlsRequirement;
+
+use crate::clock::now;
+use crate::limits::{Flow, Limits, Provider, Rules};
+use crate::live_config::LiveConfig;
+use crate::route::lookup::Lookup;
+use crate::route::next_hop::NextHopQueue;
+use crate::route::next_hops::NextHops;
+use crate::route::resolve::RouteKey;
+use crate::route::site::{Site, SiteCache};
+
+/// Timeout for the MX and TLS policy lookup. Shorter than the allocator's timeout for this node.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Maximum bytes of destinations per explanation. `LANES_MAX` limits the parked lanes scanned per
+/// flow.
+const DESTINATION_BYTES_MAX: usize = 1 << 20;
+const LANES_MAX: usize = 100_000;
+
+/// The node components needed to build an explanation.
+pub(super) struct Explainer {
+    pub(super) configured: Arc<LiveConfig>,
+    pub(super) limits: Arc<Limits>,
+    pub(super) next_hops: Arc<NextHops>,
+    pub(super) sites: Arc<SiteCache>,
+    pub(super) lookup: Arc<Lookup>,
+}
+
+pub(super) async fn answer(node: Explainer, question: v1::WhyQuestion) -> v1::NodeExplanation {
+    let request = question.request.unwrap_or_default();
+    if request.names {
+        let catalog = node.configured.catalog.borrow().clone();
+        return v1::NodeExplanation {
+            id: question.id,
+            node: node.configured.config.name.clone(),
+            names: catalog.map(|catalog| known_names(&catalog, &request.tenant)),
+            ..Default::default()
+        };
+    }
+    let via = route(&node, &request).await;
+    let (rules, provider, now) = (node.limits.rules(), node.limits.provider(&via), now());
+    let mut next_hops = node.next_hops.all();
+    next_hops.retain(|next_hop| next_hop.provider.key == provider.key);
+    // Two entries for one smart host have the same provider, but each has its own limits and mail.
+    let has_other_entry = !via.is_by_mx() && next_hops.iter().any(|one| one.via != via);
+    next_hops.retain(|next_hop| !has_other_entry || next_hop.via == via);
+    let own = next_hops.iter().filter(|next_hop| next_hop.via == via);
+    // An outage at another site of the provider does not delay this mail.
+    let is_shared = |one: &v1::Constraint| one.kind() > v1::ConstraintKind::HostsDown;
+    let shared = next_hops
+        .iter()
+        .filter_map(|one| one.limiting_constraint(now).filter(is_shared));
+    let held = own
+        .filter_map(|next_hop| {
+            next_hop
+                .limiting_constraint(now)
+                .or_else(|| next_hop.dialing_constraint(now))
+        })
+        .chain(shared);
+    let mail = (&*request.destination, &*request.tenant, &*request.class);
+    let everybody = node.limits.all_providers();
+    let wide = everybody
+        .flows()
+        .into_iter()
+        .filter(|flow| flow_matches(flow, mail) && flow.has_parked_for(mail.0));
+    let wide = wide.filter_map(|flow| rules.lane_pause((mail.0, &flow.tenant, &flow.class), now));
+    let binding = applicable_pause(&rules, &provider, mail, now)
+        .into_iter()
+        .chain(wide)
+        .chain(held);
+    let mut limits = rules.clone().effective_limits(&via, &provider).limits;
+    limits.extend(rules.tenant(&request.tenant).cloned());
+    for limit in &mut limits {
+        limit.key = pacing::provider_name(&limit.key).to_owned();
+    }
+    let flows = provider.flows();
+    let parked = if has_other_entry { &[] } else { &flows[..] };
+    let (destinations, more_destinations) = destinations(&node.sites, &via, parked, &next_hops);
+    v1::NodeExplanation {
+        id: question.id,
+        node: node.configured.config.name.clone(),
+        provider: provider.name().to_owned(),
+        hosts: hosts(&via),
+        limits,
+        binding: binding.min_by_key(|constraint| constraint.kind),
+        connections: next_hops.iter().map(|next_hop| next_hop.open()).sum(),
+        in_hand: flows.iter().map(|flow| flow.items() as u32).sum(),
+        accepted: provider.recently_accepted(now),
+        destinations,
+        more_destinations,
+        names: None,
+    }
+}
+
+fn known_names(catalog: &Catalog, tenant: &str) -> v1::KnownNames {
+    let names = catalog.known_names();
+    let providers = catalog.pacing().providers();
+    v1::KnownNames {
+        tenants: Vec::from_iter(names.tenants),
+        classes: Vec::from_iter(names.classes),
+        providers: providers.map(|one| one.name.to_string()).collect(),
+        first_hosts: Vec::from_iter(names.first_hosts),
+        standby_hosts: Vec::from_iter(names.standby_hosts),
+        uses_mx: catalog.outbound_uses_mx(Some(tenant).filter(|name| !name.is_empty())),
+    }
+}
+
+/// Returns the pause that applies to this mail. An empty tenant or class matches any with waiting
+/// mail.
+pub(super) fn applicable_pause(
+    rules: &Rules,
+    provider: &Provider,
+    (destination, tenant, class): (&str, &str, &str),
+    now: Instant,
+) -> Option<v1::Constraint> {
+    let of_flows = || {
+        let flows = provider.flows();
+        let flows = flows.iter().filter(|flow| flow.has_parked());
+        let mut flows = flows.filter(|flow| flow_matches(flow, (destination, tenant, class)));
+        flows.find_map(|flow| {
+            rules.blocking_pause(provider, (destination, &flow.tenant, &flow.class), now)
+        })
+    };
+    (rules.blocking_pause(provider, (destination, tenant, class), now))
+        .or_else(|| rules.provider_pause(provider, tenant, Duration::ZERO, now))
+        .or_else(of_flows)
+}
+
+fn flow_matches(flow: &Flow, (_, tenant, class): (&str, &str, &str)) -> bool {
+    ["", &flow.tenant].contains(&tenant) && ["", &flow.class].contains(&class)
+}
+
+/// Returns the route that the queried mail would take.
+async fn route(node: &Explainer, request: &v1::WhyRequest) -> RouteKey {
+    let sender = Some(&*request.sender_domain).filter(|domain| !domain.is_empty());
+    let via = (node.configured).route_for(&request.destination, u64::MAX, &request.tenant, sender);
+    // Without a sender domain, find the tenant's own smart host from recent mail.
+    if sender.is_none() && node.limits.rules().is_routed_by_sender(&request.tenant) {
+        let is_own = |host: &SmartHost| host.owner.as_deref() == Some(&*request.tenant);
+        let own = (node.next_hops).matching(|via| via.smart_hosts().iter().any(is_own));
+        if let Some(next_hop) = own.iter().find(|one| one.has_seen(&request.destination)) {
+            return next_hop.via.clone();
+        }
+    }
+    let RouteKey::Mx(domain) = &via else {
+        return via;
+    };
+    if crate::route::literal(domain).is_some() {
+        return via;
+    }
+    let site = match tokio::time::timeout(LOOKUP_TIMEOUT, node.lookup.resolve_site(domain)).await {
+        Ok(site) => site.map(Arc::new),
+        Err(_) => node.sites.latest(domain),
+    };
+    site.map_or(via, RouteKey::Site)
+}
+
+/// Lists a route's hosts, each with its TLS policy requirement.
+fn hosts(via: &RouteKey) -> Vec<String> {
+    let mut hosts = via.hosts();
+    if let RouteKey::Site(site) = via {
+        let each = hosts.iter_mut().zip(&site.demands);
+        for (host, demand) in each.filter(|(_, demand)| **demand != TlsRequirement::Nothing) {
+            *host = format!("{host} [{demand}]");
+        }
+    }
+    hosts
+}
+
+/// Returns the provider's destinations known to this node, and whether the list was truncated.
+fn destinations(
+    sites: &SiteCache,
+    via: &RouteKey,
+    flows: &[Arc<Flow>],
+    next_hops: &[Arc<NextHopQueue>],
+) -> (Vec<String>, bool) {
+    let mut all: BTreeSet<Arc<str>> = next_hops
+        .iter()
+        .flat_map(|one| one.destinations())
+        .collect();
+    if let RouteKey::Site(own) = via {
+        let is_its = |site: &Site| {
+            site.hosts == own.hosts || own.provider.is_some() && site.provider == own.provider
+        };
+        all.extend(sites.destinations(is_its));
+    }
+    all.extend(
+        flows
+            .iter()
+            .flat_map(|flow| flow.parked_destinations(LANES_MAX)),
+    );
+    let mut bytes = 0;
+    let fitting = all.iter().take_while(|destination| {
+        bytes += destination.len() + 3;
+        bytes <= DESTINATION_BYTES_MAX
+    });
+    let fitting: Vec<String> = fitting.map(ToString::to_string).collect();
+    let is_cut = fitting.len() < all.len();
+    (fitting, is_cut)
+}
+
+#[cfg(test)]
+mod tests {
+    use dns::MxHost;
+
+    use super::*;
+
+    #[test]
+    fn hosts_are_listed_with_tls_requirements() {
+        let host = |host: &str| MxHost {
+            preference: 0,
+            host: host.into(),
+        };
+        let all = ["a.test", "b.test", "c.test"].map(host).into();
+        let site = Site {
+            demands: vec![
+                TlsRequirement::Certificate,
+                TlsRequirement::Nothing,
+                TlsRequirement::Unknown,
+            ],
+            ..Site::new(all, &Default::default())
+        };
+        let expected = [
+            "a.test [MTA-STS enforce]",
+            "b.test",
+            "c.test [DANE: TLSA lookup failed]",
+        ];
+        assert_eq!(hosts(&RouteKey::Site(Arc::new(site))), expected);
+    }
+}

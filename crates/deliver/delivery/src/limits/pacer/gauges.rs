@@ -1,0 +1,147 @@
+//! Exports the data of `postroad why` as metrics, for known providers and smart hosts.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use pacing::RATE_WINDOW;
+use proto::v1;
+use v1::ConstraintKind as Kind;
+
+use super::explain::applicable_pause;
+use crate::limits::Limits;
+use crate::route::next_hop::ActiveNextHops;
+
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Gauge values for one provider. Accounts at the same smart host are summed.
+#[derive(Default)]
+struct ProviderStats {
+    binding: Option<v1::Constraint>,
+    down: Option<v1::Constraint>,
+    connections: u32,
+    waiting: u64,
+    accepted: u32,
+}
+
+impl ProviderStats {
+    fn add_constraint(&mut self, constraint: Option<v1::Constraint>) {
+        let all = self.binding.take().into_iter().chain(constraint);
+        self.binding = all.min_by_key(|constraint| constraint.kind);
+    }
+
+    /// Estimates the seconds until the backlog is empty. Infinite if no rate is known.
+    fn drain_seconds(&self, nodes: u32) -> f64 {
+        let binding = self.binding.clone().unwrap_or_default();
+        let measured = f64::from(self.accepted) * f64::from(nodes) / RATE_WINDOW.as_secs_f64();
+        let per_second = match binding.per_hour {
+            0 => measured,
+            per_hour => f64::from(per_hour) / 3600.0,
+        };
+        match self.waiting {
+            0 => 0.0,
+            waiting => binding.left_ms as f64 / 1000.0 + waiting as f64 / per_second,
+        }
+    }
+}
+
+/// Returns the labels `kind` and `set_by`. Reply texts and operator names are omitted to limit
+/// cardinality.
+fn labels(constraint: &v1::Constraint) -> (&'static str, String) {
+    let kind = match constraint.kind() {
+        Kind::Paused => "paused",
+        Kind::ProviderPause => "provider_pause",
+        Kind::HostsDown => "hosts_down",
+        Kind::NoAllocator => "no_allocator",
+        Kind::SlowedDown => "slowed_down",
+        Kind::Rate => "rate",
+        Kind::Connections | Kind::Unspecified => "connections",
+    };
+    let set_by = constraint.set_by.split([',', ';']).next();
+    (kind, set_by.unwrap_or_default().to_owned())
+}
+
+#[derive(Default)]
+pub(super) struct Gauges {
+    updated: Option<Instant>,
+    /// The providers exported last time, each with the constraint labels currently set to 1.
+    exported: BTreeMap<String, Option<(&'static str, String)>>,
+}
+
+impl Gauges {
+    pub(super) fn update(&mut self, limits: &Limits, active: &ActiveNextHops, now: Instant) {
+        if self.updated.is_some_and(|at| now < at + UPDATE_INTERVAL) {
+            return;
+        }
+        self.updated = Some(now);
+        let before = std::mem::take(&mut self.exported);
+        let mut all = provider_stats(limits, active, now);
+        for name in before
+            .keys()
+            .filter(|name| !all.contains_key(*name))
+            .cloned()
+            .collect::<Vec<_>>()
+        {
+            all.insert(name, ProviderStats::default());
+        }
+        for (name, figures) in all {
+            let binding = figures.binding.as_ref();
+            let (old, new) = (before.get(&name).cloned().flatten(), binding.map(labels));
+            let old = old.filter(|old| Some(old) != new.as_ref());
+            for (series, value) in [(old, 0.0), (new.clone(), 1.0)] {
+                let Some((kind, set_by)) = series else {
+                    continue;
+                };
+                metrics::gauge!("postroad_provider_constraint", "provider" => name.clone(), "kind" => kind).set(value);
+                metrics::gauge!("postroad_provider_constraint_source", "provider" => name.clone(), "set_by" => set_by).set(value);
+            }
+            let left = binding.map_or(0.0, |one| one.left_ms as f64 / 1000.0);
+            let drain = figures.drain_seconds(limits.nodes());
+            metrics::gauge!("postroad_provider_constraint_remaining_seconds", "provider" => name.clone()).set(left);
+            metrics::gauge!("postroad_provider_drain_seconds", "provider" => name.clone())
+                .set(drain);
+            metrics::gauge!("postroad_provider_connections", "provider" => name.clone())
+                .set(figures.connections);
+            metrics::gauge!("postroad_provider_waiting_items", "provider" => name.clone())
+                .set(figures.waiting as f64);
+            if new.is_some() || figures.connections > 0 || figures.waiting > 0 {
+                self.exported.insert(name, new);
+            }
+        }
+    }
+}
+
+fn provider_stats(
+    limits: &Limits,
+    active: &ActiveNextHops,
+    now: Instant,
+) -> BTreeMap<String, ProviderStats> {
+    let rules = limits.rules();
+    let mut all: BTreeMap<String, ProviderStats> = BTreeMap::new();
+    let providers = limits.named_providers();
+    for provider in &providers {
+        let figures = all.entry(provider.name().to_owned()).or_default();
+        let in_hand: usize = provider.flows().iter().map(|flow| flow.items()).sum();
+        figures.waiting += provider.backlog(now) + in_hand as u64;
+        figures.accepted += provider.recently_accepted(now);
+        figures.add_constraint(applicable_pause(&rules, provider, ("", "", ""), now));
+    }
+    if providers.is_empty() {
+        return all;
+    }
+    for next_hop in active.all().iter().filter(|one| one.provider.is_named) {
+        if let Some(figures) = all.get_mut(next_hop.provider.name()) {
+            figures.connections += next_hop.open();
+            let is_down = |one: &v1::Constraint| one.kind() == Kind::HostsDown;
+            match next_hop.limiting_constraint(now) {
+                Some(down) if is_down(&down) => figures.down = Some(down),
+                binding => figures.add_constraint(binding),
+            }
+        }
+    }
+    // A site that is down does not constrain a provider whose other sites accept mail.
+    for figures in all.values_mut().filter(|one| one.accepted == 0) {
+        let down = figures.down.take();
+        figures.add_constraint(down);
+    }
+    all
+}

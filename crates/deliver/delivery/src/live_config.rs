@@ -1,0 +1,133 @@
+//! The node's effective settings, names and routes, from its startup config and the current
+//! catalog.
+
+use std::sync::Arc;
+
+use message::AddressDetail;
+use resource::{Catalog, DeliverySettings, Route};
+use tokio::sync::watch;
+
+use crate::config::Config;
+use crate::connect::hello;
+use crate::route::resolve::{OwnIdentity, RouteKey};
+
+/// The startup config combined with the current catalog.
+pub(crate) struct LiveConfig {
+    pub(crate) config: Config,
+    pub(crate) catalog: watch::Receiver<Option<Arc<Catalog>>>,
+}
+
+impl LiveConfig {
+    pub(crate) fn log_addresses(&self) -> AddressDetail {
+        let declared = || {
+            let catalog = self.catalog.borrow();
+            catalog.as_ref().map(|catalog| catalog.log_addresses())
+        };
+        let detail = self.config.log_addresses.or_else(declared);
+        detail.unwrap_or_default()
+    }
+
+    pub(crate) fn settings(&self) -> DeliverySettings {
+        let declared = || {
+            self.catalog
+                .borrow()
+                .as_ref()
+                .map(|catalog| catalog.delivery())
+        };
+        self.config
+            .settings
+            .clone()
+            .or_else(declared)
+            .unwrap_or_default()
+    }
+
+    /// Returns this relay's own names and addresses, for loop detection.
+    pub(crate) fn own_identity(&self) -> OwnIdentity {
+        let config = &self.config;
+        let catalog = self.catalog.borrow();
+        let catalog = catalog.as_deref();
+        let mut names = vec![config.hostname.at_delivery(catalog).name.to_owned()];
+        names.extend(config.hostname.given.iter().map(ToString::to_string));
+        names.extend(
+            config
+                .own_names
+                .iter()
+                .map(|name| name.to_ascii_lowercase()),
+        );
+        if let Some(catalog) = catalog {
+            names.extend(catalog.own_names().map(str::to_ascii_lowercase));
+        }
+        OwnIdentity {
+            names,
+            addresses: config.own_addresses.clone(),
+            listen: config.own_listen.clone(),
+        }
+    }
+
+    /// Returns the EHLO name.
+    pub(crate) fn ehlo_host(&self) -> message::Host {
+        hello::host(&self.config.hostname, self.catalog.borrow().as_deref())
+    }
+
+    /// Returns whether any route depends on the sender.
+    pub(crate) fn routes_by_sender(&self) -> bool {
+        let catalog = self.catalog.borrow();
+        catalog.as_ref().is_some_and(|all| all.routes_by_sender())
+    }
+
+    /// Whether `delivery.catch` is set.
+    pub(crate) fn catches(&self) -> bool {
+        let catalog = self.catalog.borrow();
+        catalog.as_ref().is_some_and(|all| all.inbox().is_some())
+    }
+
+    /// The route of caught mail, if `delivery.catch` is set.
+    pub(crate) fn inbox_route(&self) -> Option<RouteKey> {
+        let catalog = self.catalog.borrow();
+        let inbox = catalog.as_ref()?.inbox()?.clone();
+        Some(RouteKey::Fixed(vec![inbox]))
+    }
+
+    /// Returns whether OAuth token endpoints may be on loopback or private networks.
+    pub(crate) fn private_token_endpoints(&self) -> bool {
+        let catalog = self.catalog.borrow();
+        let catalog = catalog.as_ref();
+        catalog.is_some_and(|all| all.private_token_endpoints())
+    }
+
+    /// Returns the route for a tenant's message, given its destination and arrival time. `domain`
+    /// is the domain it was sent as, if any.
+    pub(crate) fn route_for(
+        &self,
+        destination: &str,
+        arrived_ms: u64,
+        tenant: &str,
+        domain: Option<&str>,
+    ) -> RouteKey {
+        let catalog = self.catalog.borrow();
+        self.route_in_catalog(catalog.as_deref(), destination, arrived_ms, tenant, domain)
+    }
+
+    /// Like `route_for`, but uses the given catalog.
+    pub(crate) fn route_in_catalog(
+        &self,
+        catalog: Option<&Catalog>,
+        destination: &str,
+        arrived_ms: u64,
+        tenant: &str,
+        domain: Option<&str>,
+    ) -> RouteKey {
+        let route = catalog.map_or(Route::Mx, |catalog| {
+            catalog.route_from(destination, arrived_ms, tenant, domain)
+        });
+        match route {
+            Route::Mx => RouteKey::Mx(destination.to_string()),
+            Route::Targets(targets) => RouteKey::Fixed(targets.to_vec()),
+            Route::SmartHosts(hosts) => {
+                let hosts = hosts.iter().cloned();
+                let hosts = hosts.map(|host| self.config.smart_host(host));
+                RouteKey::SmartHosts(hosts.collect())
+            }
+        }
+    }
+}

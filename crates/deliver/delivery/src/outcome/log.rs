@@ -1,0 +1,82 @@
+//! Logs delivery results, one line per recipient and attempt.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use message::AddressDetail;
+use proto::v1;
+
+use crate::attempt::DeliveryItem;
+use crate::route::Hop;
+
+/// Logs one line for each recipient's result.
+pub(crate) fn log(
+    work: &DeliveryItem,
+    results: &[v1::RecipientResult],
+    hop: Option<&Hop>,
+    detail: AddressDetail,
+) {
+    let message = work.handout.message.as_ref();
+    let arrived_ms = message.map_or(0, |message| message.arrived_ms);
+    let seconds = seconds_since(arrived_ms);
+    for result in results {
+        let to = work.address_of(result.recipient);
+        let outcome = match result.verdict() {
+            v1::Verdict::Delivered => "delivered",
+            v1::Verdict::Failed => "failed",
+            v1::Verdict::Deferred | v1::Verdict::Unspecified => "deferred",
+        };
+        tracing::info!(
+            // Users filter and parse logs by this target (docs/logs.md).
+            target: "delivery::outcome_log",
+            id = %work.item.message,
+            to = %detail.redact(to),
+            host = hop.map_or(result.remote_host.as_str(), |hop| &hop.host),
+            address = result.remote_address,
+            tls = result.tls,
+            dkim = result.dkim_selectors.join(","),
+            reply = %detail.redact_reply(&reply(result), to),
+            // Counted as in `queue list`: includes failed connections and this attempt.
+            tries = work.handout.attempts + work.handout.unreached + 1,
+            delay_seconds = seconds,
+            "{outcome}"
+        );
+    }
+}
+
+/// Formats the next hop's reply or, without one, the error with its DSN status code (RFC 3463).
+fn reply(result: &v1::RecipientResult) -> String {
+    match result.code {
+        // The text begins with the next hop's own status.
+        code @ 1.. => format!("{code} {}", result.text),
+        0 => format!("{} {}", result.enhanced, result.text),
+    }
+}
+
+/// Returns the seconds since a message arrived.
+fn seconds_since(arrived_ms: u64) -> f64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    let now = now.map_or(0, |now| now.as_millis() as u64);
+    now.saturating_sub(arrived_ms) as f64 / 1000.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reply_is_verbatim_or_prefixed_with_status() {
+        let said = v1::RecipientResult {
+            code: 550,
+            enhanced: "5.1.1".into(),
+            text: "5.1.1 no such user".into(),
+            ..Default::default()
+        };
+        assert_eq!(reply(&said), "550 5.1.1 no such user");
+        let ours = v1::RecipientResult {
+            enhanced: "4.4.1".into(),
+            text: "connection refused".into(),
+            ..Default::default()
+        };
+        assert_eq!(reply(&ours), "4.4.1 connection refused");
+    }
+}

@@ -1,0 +1,312 @@
+//! The I/O driver for `lease::outcomes`: owns the leased items and the journal, and sends results
+//! to the queue.
+
+pub(crate) mod journal;
+pub(crate) mod log;
+pub(crate) mod reason;
+pub(crate) mod settle;
+
+use std::ops::DerefMut;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use lease::outcomes::{self, Admission, SettleFollowUp, Stores};
+use lease::{FENCE_TIMEOUT, ItemId, LeasedItems, Stage, StopReason};
+use parking_lot::{Mutex, MutexGuard};
+use proto::v1;
+use tokio::sync::{Notify, mpsc};
+use tokio_util::sync::CancellationToken;
+
+use crate::attempt::{AttemptInfo, DeliveryItem};
+use crate::live_config::LiveConfig;
+use crate::notice::{LeaseNotice, Notices};
+use crate::outcome::journal::{Error, Journal, JournalStorage};
+use crate::route::Hop;
+
+/// Owns the leased items and the journal, and sends their results to the queue.
+pub(crate) struct Outcomes {
+    leased: Mutex<LeasedItems>,
+    journal: Mutex<Journal>,
+    /// Notified when enough flow-control credit is free to return it.
+    pub(crate) credit: Notify,
+    configured: Arc<LiveConfig>,
+    leaving: CancellationToken,
+    notices: Notices,
+    settles: mpsc::UnboundedSender<v1::SettleRequest>,
+}
+
+impl Stores for &Outcomes {
+    type Journal = Journal;
+
+    fn leased(&mut self) -> impl DerefMut<Target = LeasedItems> {
+        self.leased.lock()
+    }
+
+    fn journal(&mut self) -> impl DerefMut<Target = Journal> {
+        self.journal.lock()
+    }
+}
+
+impl Outcomes {
+    pub(crate) fn new(
+        journal: Journal,
+        configured: Arc<LiveConfig>,
+        leaving: CancellationToken,
+        notices: Notices,
+        settles: mpsc::UnboundedSender<v1::SettleRequest>,
+    ) -> Outcomes {
+        let leased = LeasedItems::new(configured.config.fence_after.min(FENCE_TIMEOUT));
+        Outcomes {
+            leased: Mutex::new(leased),
+            journal: Mutex::new(journal),
+            credit: Notify::new(),
+            configured,
+            leaving,
+            notices,
+            settles,
+        }
+    }
+
+    /// Locks and returns the leased items.
+    pub(crate) fn leased(&self) -> MutexGuard<'_, LeasedItems> {
+        self.leased.lock()
+    }
+
+    /// Returns whether an item may be attempted. If not, it has been released.
+    pub(crate) fn admit(&self, item: ItemId) -> bool {
+        match outcomes::admit(&mut &*self, item, self.leaving.is_cancelled()) {
+            Admission::Admitted => true,
+            Admission::Released(release) => {
+                self.submit(release);
+                false
+            }
+        }
+    }
+
+    /// Finishes an attempt: logs the results, journals them and sends them to the queue.
+    pub(crate) fn finish(
+        &self,
+        work: DeliveryItem,
+        results: Vec<v1::RecipientResult>,
+        hop: Option<&Hop>,
+    ) {
+        record_metrics(&results);
+        log::log(&work, &results, hop, self.configured.log_addresses());
+        let results = work.settle_request(0, 0, results);
+        self.submit(outcomes::finish(&mut &*self, work.item, results));
+    }
+
+    /// Defers an item that was offered to no host.
+    pub(crate) fn defer_untried(&self, work: DeliveryItem, enhanced: &str, text: &str) {
+        let result = AttemptInfo::default().deferred(enhanced, text);
+        let results = work.results_for_all(&v1::RecipientResult {
+            never_reached: true,
+            ..result
+        });
+        self.finish(work, results, None);
+    }
+
+    /// Runs a step of an item's attempt. If it panics, the item is deferred and `None` is returned.
+    pub(crate) fn catch_panic<T>(
+        &self,
+        item: ItemId,
+        step: impl Future<Output = T>,
+    ) -> impl Future<Output = Option<T>> {
+        let caught = AssertUnwindSafe(step).catch_unwind();
+        caught.map(move |result| result.inspect_err(|_| self.defer_after_panic(item)).ok())
+    }
+
+    fn defer_after_panic(&self, item: ItemId) {
+        tracing::error!(%item, "the attempt ended with a panic; the item is deferred");
+        let leased = self.leased();
+        let Some(held) = leased.get(item) else {
+            return;
+        };
+        let result = |recipient: &u32| v1::RecipientResult {
+            recipient: *recipient,
+            ..after_panic()
+        };
+        let deferral = v1::SettleRequest {
+            shard: held.shard,
+            item: Some(item.to_wire()),
+            results: crate::outcome::reason::classify_remaining(
+                held.recipients.iter().map(result).collect(),
+            ),
+            ..Default::default()
+        };
+        let stage = held.stage;
+        drop(leased);
+        self.submit(match stage {
+            Stage::Queued | Stage::Sending => outcomes::finish(&mut &*self, item, deferral),
+            Stage::PastDot => outcomes::end_in_doubt(&mut &*self, item),
+            Stage::Settling => None,
+        });
+    }
+
+    /// Ends all attempts at shutdown, after connections are closed.
+    pub(crate) fn leave(&self) {
+        let last = outcomes::leave(&mut &*self);
+        for request in last.releases.into_iter().chain(last.in_doubt) {
+            record_metrics(&request.results);
+            self.submit(Some(request));
+        }
+    }
+
+    /// Sends results to the queue, journaling them first if a restart could otherwise resend the
+    /// message.
+    pub(crate) fn send_results(&self, request: v1::SettleRequest) {
+        self.submit(Some(outcomes::journal_results(&mut &*self, request)));
+    }
+
+    /// Sends results recovered from the journal. The shard's lease session waits for them.
+    pub(crate) fn send_recovered(&self, request: v1::SettleRequest) {
+        self.submit(Some(request));
+    }
+
+    /// Handles the queue's response to a settle request. Returns a follow-up request, if any.
+    pub(crate) fn handle_settle_response(
+        &self,
+        asked: v1::SettleRequest,
+    ) -> Option<v1::SettleRequest> {
+        let shard = asked.shard;
+        match outcomes::handle_settle_response(&mut &*self, asked) {
+            SettleFollowUp::Resettle(request) => return Some(*request),
+            SettleFollowUp::Over { first: true } => {
+                self.notices
+                    .send(LeaseNotice::RecoveredResultSettled(shard));
+            }
+            SettleFollowUp::Over { first: false } => {}
+        }
+        None
+    }
+
+    /// Abandons an attempt. Releases the item, or forgets it if its lease was revoked.
+    pub(crate) fn give_up(&self, item: ItemId, stop: StopReason) {
+        self.submit(outcomes::give_up(&mut &*self, item, stop));
+    }
+
+    /// Releases a lease. No attempt is counted and the item is due immediately.
+    pub(crate) fn release(&self, shard: u32, item: ItemId, token: u64, session: u64) {
+        self.submit(Some(outcomes::release(shard, item, (token, session))));
+    }
+
+    /// Removes an item from the journal.
+    pub(crate) fn forget(&self, item: ItemId) {
+        outcomes::forget(&mut &*self, item);
+    }
+
+    /// Queues a settle request, which is retried until the queue responds.
+    fn submit(&self, request: Option<v1::SettleRequest>) {
+        if let Some(request) = request {
+            // The receiver lives as long as the node.
+            let _ = self.settles.send(request);
+        }
+    }
+}
+
+impl<M: JournalStorage> outcomes::Journal for Journal<M> {
+    type Error = Error;
+
+    fn record_final_dot(&mut self, if_lost: &v1::SettleRequest) -> Result<(), Error> {
+        Journal::record_final_dot(self, if_lost)
+    }
+
+    fn contains_item(&self, item: ItemId) -> bool {
+        Journal::contains_item(self, item)
+    }
+
+    fn stored_results(&self, item: ItemId) -> Option<v1::SettleRequest> {
+        Journal::stored_results(self, item)
+    }
+
+    fn record_results(&mut self, results: &v1::SettleRequest) -> Result<(), Error> {
+        Journal::record_results(self, results)
+    }
+
+    fn remove_item(&mut self, item: ItemId) -> Result<(), Error> {
+        Journal::remove_item(self, item)
+    }
+}
+
+/// The result of an attempt that panicked.
+pub(crate) fn after_panic() -> v1::RecipientResult {
+    // RFC 3463 X.3.0: other mail system status.
+    AttemptInfo::default().deferred("4.3.0", "internal error in the delivery node; see its log")
+}
+
+/// Updates the metrics for an attempt's results.
+fn record_metrics(results: &[v1::RecipientResult]) {
+    let longest = results.iter().map(|result| result.total_ms).max();
+    if let Some(ms) = longest {
+        metrics::histogram!("postroad_attempt_seconds").record(f64::from(ms) / 1000.0);
+    }
+    let (mut delivered, mut deferred, mut failed, mut ambiguous) = (0u64, 0u64, 0u64, 0u64);
+    for result in results {
+        match result.verdict() {
+            v1::Verdict::Delivered => delivered += 1,
+            v1::Verdict::Failed => failed += 1,
+            v1::Verdict::Deferred | v1::Verdict::Unspecified => deferred += 1,
+        }
+        ambiguous += u64::from(result.ambiguous);
+    }
+    for (count, label) in [
+        (delivered, "delivered"),
+        (deferred, "deferred"),
+        (failed, "failed"),
+    ] {
+        if count > 0 {
+            metrics::counter!("postroad_recipients_total", "verdict" => label).increment(count);
+        }
+    }
+    if ambiguous > 0 {
+        metrics::counter!("postroad_ambiguous_recipients_total").increment(ambiguous);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Config;
+
+    #[tokio::test]
+    async fn panic_defers_item_and_stays_ambiguous_after_final_dot() {
+        let directory = tempfile::tempdir().unwrap();
+        let configured = Arc::new(LiveConfig {
+            config: Config::new("n", Default::default(), directory.path()),
+            catalog: tokio::sync::watch::channel(None).1,
+        });
+        let (journal, _) = Journal::open(directory.path()).unwrap();
+        let notices = Notices(mpsc::unbounded_channel().0);
+        let (settles, mut settled) = mpsc::unbounded_channel();
+        let node = Outcomes::new(journal, configured, Default::default(), notices, settles);
+        let handout = v1::Handout {
+            token: 7,
+            session: 1,
+            recipients: vec![Default::default()],
+            ..Default::default()
+        };
+        for (number, is_past_dot) in [(0, false), (1, true)] {
+            let message = message::Ulid::nil();
+            let (item, now) = (ItemId { message, number }, crate::clock::now());
+            node.leased().open_session(0, 1, now);
+            node.leased().accept_handout(item, 0, 1, &handout);
+            if is_past_dot {
+                let if_lost = v1::SettleRequest {
+                    item: Some(item.to_wire()),
+                    results: vec![AttemptInfo::default().if_lost()],
+                    ..Default::default()
+                };
+                outcomes::pass_dot(&mut &node, item, if_lost, now).unwrap();
+            }
+            let step = async { panic!("a bug") };
+            assert_eq!(node.catch_panic::<()>(item, step).await, None);
+            let request = settled.try_recv().unwrap();
+            let result = &request.results[0];
+            assert_eq!(
+                (request.token, result.verdict(), result.ambiguous),
+                (7, v1::Verdict::Deferred, is_past_dot)
+            );
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Sends results to the queue, retrying until they are acknowledged.
+
+use std::sync::Arc;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use lease::ItemId;
+use proto::v1;
+use rpc::{QueueClient, SettleOutcome};
+use tokio::sync::mpsc;
+
+use crate::outcome::Outcomes;
+
+/// Freed credit is returned immediately once it reaches this many items, and otherwise at the next
+/// tick.
+const CREDIT_FLUSH_THRESHOLD: u32 = 64;
+
+/// Settles requests until the channel closes and all are answered. The queue client batches
+/// concurrent requests and retries them.
+pub(crate) async fn run(
+    queue: QueueClient,
+    outcomes: Arc<Outcomes>,
+    mut requests: mpsc::UnboundedReceiver<v1::SettleRequest>,
+) {
+    let mut open = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            request = requests.recv() => match request {
+                Some(request) => open.push(send_until_answered(&queue, &outcomes, request)),
+                None => break,
+            },
+            Some(()) = open.next() => {}
+        }
+    }
+    while open.next().await.is_some() {}
+}
+
+async fn send_until_answered(
+    queue: &QueueClient,
+    outcomes: &Outcomes,
+    mut request: v1::SettleRequest,
+) {
+    let Some(item) = ItemId::from_wire(request.item.as_ref()) else {
+        return;
+    };
+    loop {
+        let outcome = queue.settle(request.clone()).await;
+        record_outcome(item, &request, outcome);
+        let release = request.release;
+        let next = outcomes.handle_settle_response(request);
+        if !release && outcomes.leased().freed_items() >= CREDIT_FLUSH_THRESHOLD {
+            outcomes.credit.notify_one();
+        }
+        match next {
+            Some(again) => request = again,
+            None => return,
+        }
+    }
+}
+
+fn record_outcome(item: ItemId, request: &v1::SettleRequest, outcome: SettleOutcome) {
+    let label = match outcome {
+        SettleOutcome::Applied => "applied",
+        SettleOutcome::AlreadyTerminal => "already_terminal",
+        SettleOutcome::Fenced => "fenced",
+    };
+    metrics::counter!("postroad_settles_total", "outcome" => label).increment(1);
+    if outcome != SettleOutcome::Fenced {
+        tracing::debug!(%item, token = request.token, release = request.release, outcome = label, "settled");
+    } else {
+        tracing::info!(%item, token = request.token, release = request.release, outcome = label, "the queue had taken this item back before this result, which does not count any more");
+    }
+}

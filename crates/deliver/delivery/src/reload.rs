@@ -1,0 +1,122 @@
+//! Reacts to runtime changes of credentials and routes by retrying the affected mail immediately.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use lease::Pause;
+use resource::Catalog;
+
+use crate::clock::now;
+use crate::connect::login::Logins;
+use crate::connect::tls::TrustChange;
+use crate::limits::Limits;
+use crate::limits::parking::Parking;
+use crate::live_config::LiveConfig;
+use crate::notice::Notices;
+use crate::route::next_hops::NextHops;
+use crate::route::resolve::RouteKey;
+use crate::route::site::SiteCache;
+
+/// Next hops examined between yields. There may be a hundred thousand.
+const NEXT_HOPS_PER_YIELD: usize = 1_000;
+
+/// Watches credentials and routes, and retries mail affected by changes.
+pub(crate) struct ChangeWatcher {
+    pub(crate) configured: Arc<LiveConfig>,
+    pub(crate) notices: Notices,
+    pub(crate) limits: Arc<Limits>,
+    pub(crate) logins: Arc<Logins>,
+    pub(crate) next_hops: Arc<NextHops>,
+    pub(crate) sites: Arc<SiteCache>,
+    pub(crate) parking: Arc<Parking>,
+}
+
+impl ChangeWatcher {
+    /// Watches credentials until their sender is dropped.
+    pub(crate) async fn follow_credentials(self: Arc<Self>) {
+        let mut credentials = self.logins.credentials();
+        let mut before = credentials.borrow_and_update().clone();
+        while credentials.changed().await.is_ok() {
+            let after = credentials.borrow_and_update().clone();
+            let is_changed = |name: &str| before.get(name) != after.get(name);
+            self.next_hops.retry_after_credential_change(is_changed);
+            before = after;
+        }
+    }
+
+    /// Watches routes until the catalog's sender is dropped.
+    pub(crate) async fn follow_routes(self: Arc<Self>) {
+        let mut catalog = self.configured.catalog.clone();
+        let mut before = catalog.borrow_and_update().clone().unwrap_or_default();
+        self.limits.apply_catalog(&before);
+        while catalog.changed().await.is_ok() {
+            let after = catalog.borrow_and_update().clone().unwrap_or_default();
+            self.limits.apply_catalog(&after);
+            self.retry_rerouted(&before, &after).await;
+            before = after;
+        }
+    }
+
+    /// Retries mail whose route changed. The old next hop's backoff does not apply to the new one.
+    async fn retry_rerouted(&self, before: &Catalog, after: &Catalog) {
+        let tenants = after.tenants_with_changed_smart_hosts(before);
+        let routes = |catalog, to: &str| {
+            [0, u64::MAX].map(|at| {
+                self.configured
+                    .route_in_catalog(Some(catalog), to, at, "", None)
+            })
+        };
+        let trust = TrustChange::new(before, after);
+        let is_repaced = before.pacing() != after.pacing();
+        self.parking.wake_rerouted(|lane| {
+            is_repaced
+                || tenants.contains(&lane.tenant)
+                || routes(before, &lane.destination) != routes(after, &lane.destination)
+        });
+        for next_hops in self.next_hops.all().chunks(NEXT_HOPS_PER_YIELD) {
+            for next_hop in next_hops {
+                let mut destinations: HashSet<Arc<str>> = next_hop.deferred_destinations();
+                destinations.extend(next_hop.destinations());
+                if !trust.affects_route(&next_hop.via) {
+                    destinations.retain(|to| {
+                        trust.affects_domain(to) || routes(before, to) != routes(after, to)
+                    });
+                }
+                let items = next_hop.take_rerouted(&destinations, &tenants);
+                if destinations.is_empty() && items.is_empty() {
+                    continue;
+                }
+                tracing::debug!(site = %next_hop.via, items = items.len(), "the route or the trusted CAs of its mail changed");
+                destinations.extend(next_hop.reset_backoff().iter().map(|to| to.as_str().into()));
+                for destination in destinations {
+                    self.notices.end_backoff(&destination);
+                }
+                self.notices.retry(items);
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Retries a destination now at an operator's request. A backoff that the host requested stays
+    /// in force, and its remainder is returned.
+    pub(crate) fn try_now(&self, destination: &str) -> Option<Pause> {
+        // The route can depend on arrival time and tenant, so consider every possible route.
+        let routes = [0, u64::MAX].map(|at| self.configured.route_for(destination, at, "", None));
+        let site = self.sites.invalidate(destination).map(RouteKey::Site);
+        let routes: Vec<RouteKey> = routes.into_iter().chain(site).collect();
+        let inbox = self.configured.inbox_route();
+        let is_candidate = |via: &RouteKey| {
+            routes.contains(via)
+                || matches!(via, RouteKey::SmartHosts(_))
+                || inbox.as_ref() == Some(via)
+        };
+        let next_hops = self.next_hops.matching(is_candidate);
+        let left = next_hops.iter().filter_map(|next_hop| {
+            let via = &next_hop.via;
+            via.credentials().for_each(|one| self.logins.try_now(one));
+            let left = next_hop.try_now(now());
+            left.filter(|_| routes.contains(via))
+        });
+        left.max_by_key(|pause| pause.duration)
+    }
+}

@@ -1,0 +1,222 @@
+//! Gives items whose route is known to the queues of their next hops, and starts connections for
+//! them.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Instant;
+
+use lease::{ItemId, Pause, StopReason};
+use parking_lot::Mutex;
+use proto::v1;
+
+use crate::attempt::DeliveryItem;
+use crate::clock::now;
+use crate::lifecycle::Lifecycle;
+use crate::limits::connections::Connections;
+use crate::limits::parking::Parking;
+use crate::live_config::LiveConfig;
+use crate::notice::{LeaseNotice, Notices};
+use crate::outcome::Outcomes;
+use crate::route;
+use crate::route::lookup::Lookup;
+use crate::route::next_hop::{Enqueued, NextHopQueue};
+use crate::route::next_hops::NextHops;
+use crate::route::resolve::RouteKey;
+use crate::route::site::SiteCache;
+
+/// Assigns routed items to next-hop queues and starts connections.
+pub(crate) struct Dispatcher {
+    pub(crate) configured: Arc<LiveConfig>,
+    pub(crate) lifecycle: Lifecycle,
+    pub(crate) notices: Notices,
+    pub(crate) outcomes: Arc<Outcomes>,
+    pub(crate) next_hops: Arc<NextHops>,
+    pub(crate) sites: Arc<SiteCache>,
+    pub(crate) lookup: Arc<Lookup>,
+    pub(crate) parking: Arc<Parking>,
+    pub(crate) connections: Arc<Connections>,
+    /// Items waiting for an MX lookup, by domain.
+    pub(crate) looking_up: Mutex<HashMap<String, Vec<DeliveryItem>>>,
+    /// The queue's shards, between which a destination's window is divided.
+    pub(crate) shards: AtomicU32,
+}
+
+impl Dispatcher {
+    /// Enqueues an item at the next hop for the route `via`.
+    pub(crate) fn route(self: &Arc<Self>, work: DeliveryItem, via: RouteKey) {
+        let domain = match &via {
+            RouteKey::Mx(domain) if route::literal(domain).is_none() => domain,
+            _ => return self.enqueue_at(work, &self.next_hops.get(via)),
+        };
+        if let Some(site) = self.sites.fresh(domain, now()) {
+            return self.enqueue_at(work, &self.next_hops.get(RouteKey::Site(site)));
+        }
+        // The last lookup found no hosts. The domain's next connection attempt repeats it.
+        let own = self.next_hops.get_existing(&via);
+        if let Some(next_hop) = own.filter(|_| self.sites.latest(domain).is_none()) {
+            return self.enqueue_at(work, &next_hop);
+        }
+        match self.looking_up.lock().entry(domain.clone()) {
+            Entry::Occupied(waiting) => return waiting.into_mut().push(work),
+            Entry::Vacant(first) => first.insert(vec![work]),
+        };
+        self.lifecycle
+            .tasks
+            .spawn(self.clone().look_up(domain.clone()));
+    }
+
+    async fn look_up(self: Arc<Self>, domain: String) {
+        let next_hop = self.resolve_next_hop(&domain).await;
+        let waiting = self.looking_up.lock().remove(&domain);
+        self.reroute(waiting.unwrap_or_default(), &next_hop);
+    }
+
+    /// Resolves a domain and returns its next-hop queue.
+    pub(crate) async fn resolve_next_hop(&self, domain: &str) -> Arc<NextHopQueue> {
+        let found = self
+            .lifecycle
+            .draining
+            .run_until_cancelled(self.lookup.resolve_site(domain))
+            .await;
+        let Some(site) = found.flatten() else {
+            // The domain's own queue handles all other lookup results. It never connects.
+            self.sites.mark_no_hosts(domain);
+            return self.next_hops.get(RouteKey::Mx(domain.to_owned()));
+        };
+        let next_hop = self.next_hops.get(RouteKey::Site(Arc::new(site)));
+        if let RouteKey::Site(site) = &next_hop.via {
+            self.sites.remember(domain, site.clone(), now());
+        }
+        next_hop
+    }
+
+    /// Returns the item if `via` is still valid. If its domain's TLS requirements have changed,
+    /// reroutes it and returns `None`.
+    pub(crate) fn reroute_if_stale(
+        &self,
+        work: DeliveryItem,
+        via: &RouteKey,
+    ) -> Option<DeliveryItem> {
+        let RouteKey::Site(site) = via else {
+            return Some(work);
+        };
+        let Some(latest) = self.sites.superseding(&work.recipient_domain(), site) else {
+            return Some(work);
+        };
+        self.reroute(vec![work], &self.next_hops.get(RouteKey::Site(latest)));
+        None
+    }
+
+    pub(crate) fn reroute(&self, items: Vec<DeliveryItem>, next_hop: &Arc<NextHopQueue>) {
+        for work in items {
+            if self.outcomes.admit(work.item) {
+                self.enqueue_at(work, next_hop);
+            }
+        }
+    }
+
+    fn enqueue_at(&self, work: DeliveryItem, next_hop: &Arc<NextHopQueue>) {
+        let destination = work.destination();
+        let shards = self.shards.load(Ordering::Relaxed);
+        if let Some(items) = next_hop.window_update(destination, shards, now()) {
+            self.notices
+                .send(LeaseNotice::Window(destination.to_string(), items));
+        }
+        match next_hop.enqueue(work, now()) {
+            Enqueued::Waits => {}
+            Enqueued::Connect => self.connections.start(next_hop),
+            Enqueued::Dead(work, left) => {
+                self.report_backoff(next_hop, work.destination(), &left);
+                self.defer_for_backoff(next_hop, *work, &left);
+            }
+            Enqueued::Surplus(surplus) => self.parking.park(next_hop, *surplus),
+        }
+    }
+
+    /// Returns an item unattempted because its next hop is in backoff. It is not leased again until
+    /// the backoff ends. If other mail for the destination may take another route, the item is
+    /// deferred individually, with the reason.
+    pub(crate) fn defer_for_backoff(
+        &self,
+        next_hop: &NextHopQueue,
+        work: DeliveryItem,
+        pause: &Pause,
+    ) {
+        if !self.has_alternate_routes(&next_hop.via) {
+            return self.outcomes.give_up(work.item, StopReason::Fenced);
+        }
+        next_hop.track_unattempted(&work);
+        // RFC 3463 X.4.1: no answer from host.
+        self.outcomes.defer_untried(work, "4.4.1", &pause.text);
+    }
+
+    /// Tells the queue that a destination is in backoff, unless some of its mail may take another
+    /// route.
+    pub(crate) fn report_backoff(&self, next_hop: &NextHopQueue, destination: &str, pause: &Pause) {
+        if !self.has_alternate_routes(&next_hop.via) {
+            let destination = destination.to_owned();
+            self.notices
+                .send(LeaseNotice::Busy(destination, pause.clone()));
+        }
+    }
+
+    /// Returns whether mail for one destination may take different routes, by sender or because
+    /// only some recipients are caught.
+    fn has_alternate_routes(&self, via: &RouteKey) -> bool {
+        self.configured.catches()
+            || (!matches!(via, RouteKey::Fixed(_)) && self.configured.routes_by_sender())
+    }
+
+    /// Releases, parks and wakes items, and starts connections as limits allow. Runs several times
+    /// a second and when pauses change.
+    pub(crate) fn maintain(&self, now: Instant) {
+        if self.lifecycle.draining.is_cancelled() {
+            // A closing connection may have requeued its item.
+            self.release_waiting();
+        }
+        // Next hops that are still starved set the flag again.
+        self.connections.starved.store(false, Ordering::Relaxed);
+        let active = self.next_hops.active.sweep(now);
+        let withdrawn = self.outcomes.leased().withdrawn();
+        for next_hop in &active {
+            if !withdrawn.is_empty() {
+                for work in next_hop.take_items(&withdrawn) {
+                    self.outcomes.give_up(work.item, StopReason::Fenced);
+                }
+            }
+            for surplus in next_hop.trim(now) {
+                self.parking.park(next_hop, surplus);
+            }
+            (0..next_hop.wake_connections(now)).for_each(|_| self.connections.start(next_hop));
+        }
+        if self.connections.starved.load(Ordering::Relaxed) {
+            active.iter().for_each(|next_hop| next_hop.wake_unused());
+        }
+        self.parking.wake_lanes(now);
+    }
+
+    /// Returns the items on this node that are waiting for a rate limit.
+    pub(crate) fn limited(&self, now: Instant) -> v1::LimitedItems {
+        let mut all = BTreeMap::new();
+        for next_hop in self.next_hops.active.all() {
+            next_hop.add_limited(&mut all, now);
+        }
+        let groups = all.into_iter().map(|(limit, items)| v1::LimitedGroup {
+            limit,
+            items: items.into_iter().map(ItemId::to_wire).collect(),
+        });
+        v1::LimitedItems {
+            groups: groups.collect(),
+        }
+    }
+
+    /// Releases all items that no connection has started.
+    pub(crate) fn release_waiting(&self) {
+        let next_hops = self.next_hops.all();
+        for work in next_hops.iter().flat_map(|next_hop| next_hop.drain()) {
+            self.outcomes.give_up(work.item, StopReason::Fenced);
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Prevents tenant-chosen next hops from reaching internal addresses or sending as another tenant.
+//! Also keeps the mail of `postroad dev` on the machine.
+
+use std::net::IpAddr;
+
+use message::Mailbox;
+use resource::{Catalog, ForbiddenAddress, SmartHost};
+
+use crate::intake::restrictions;
+use crate::route::Hop;
+
+/// Why connecting to a next hop is forbidden.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RefusedHop {
+    #[error(transparent)]
+    Forbidden(#[from] ForbiddenAddress),
+    #[error(
+        "`postroad dev` delivers only to loopback addresses, not to {0}; \
+         remove the route from dev-resources, or use `postroad up`"
+    )]
+    NotLoopback(IpAddr),
+}
+
+/// A node with a test domain connects only to loopback, whatever its resources allow.
+fn check_loopback(test_domain: Option<&str>, ip: IpAddr) -> Result<(), RefusedHop> {
+    if test_domain.is_some() && !ip.to_canonical().is_loopback() {
+        return Err(RefusedHop::NotLoopback(ip));
+    }
+    Ok(())
+}
+
+/// Whether the hop may be connected to. Its address is checked, not its name, so a changed DNS
+/// answer cannot get around this.
+pub(crate) fn check_address(
+    catalog: &Catalog,
+    hop: &Hop,
+    test_domain: Option<&str>,
+) -> Result<(), RefusedHop> {
+    let ip = hop.address.ip();
+    check_loopback(test_domain, ip)?;
+    if pool_entries(catalog, hop).next().is_some() || restrictions::is_inbox(catalog, hop) {
+        return Ok(resource::check_next_hop(ip, None)?);
+    }
+    Ok(catalog.check_next_hop(ip)?)
+}
+
+/// The hop's `sender`, if the tenant declared it and it is in another tenant's domain.
+///
+/// Such a declaration is refused, but the other tenant's domain may have come later.
+pub(crate) fn foreign_sender<'a>(catalog: &Catalog, hop: &'a Hop, tenant: &str) -> Option<&'a str> {
+    let sender = hop.sender.as_deref()?;
+    if pool_entries(catalog, hop).any(|host| host.sender == hop.sender) {
+        return None;
+    }
+    let domain = Mailbox::parse(sender, true).ok()?.destination();
+    (catalog.owner_of(domain.as_str())? != tenant).then_some(sender)
+}
+
+/// Returns the pool's administrator-defined smart hosts that match this hop.
+fn pool_entries<'a>(catalog: &'a Catalog, hop: &'a Hop) -> impl Iterator<Item = &'a SmartHost> {
+    catalog
+        .pool_smart_hosts()
+        .iter()
+        .filter(|host| hop.smart_host && hop.is_at(&host.target))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_test_domain_allows_only_loopback() {
+        let test_domain = Some("catch.test");
+        for address in ["127.0.0.1", "127.8.9.10", "::1", "::ffff:127.0.0.1"] {
+            let checked = check_loopback(test_domain, address.parse().unwrap());
+            assert!(checked.is_ok(), "{address}");
+        }
+        for address in [
+            "192.0.2.1",
+            "10.0.0.1",
+            "0.0.0.0",
+            "::",
+            "2001:db8::1",
+            "::ffff:192.0.2.1",
+        ] {
+            let ip = address.parse().unwrap();
+            let text = check_loopback(test_domain, ip).unwrap_err().to_string();
+            let expected = format!("only to loopback addresses, not to {address};");
+            assert!(text.contains(&expected), "{text}");
+            assert!(check_loopback(None, ip).is_ok(), "{address}");
+        }
+    }
+}

@@ -1,0 +1,359 @@
+//! Resolves a next hop to its hosts, performing the DNS lookups that `route` needs.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+
+use dns::{AddressAnswer, MxAnswer, MxHost, Resolver};
+use futures::StreamExt;
+use futures::stream::FuturesOrdered;
+use resource::{Dane, Host, SmartHost, SmartHostLimits, Target};
+use tls_policy::TlsRequirement;
+
+use crate::limits::quota::Quota;
+use crate::route::family;
+use crate::route::site::Site;
+use crate::route::tls_requirements;
+use crate::route::{self, Hop, NoRoute, Route};
+
+/// Maximum MX hosts looked up per domain. A zone may list hundreds, but a few without an address
+/// must not hide a good one.
+const HOSTS_MAX: usize = 32;
+
+/// How a next hop is reached.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum RouteKey {
+    /// By the DNS records of this domain, or to this address literal. If the domain has hosts, its
+    /// mail moves to their site.
+    Mx(String),
+    /// These MX hosts.
+    Site(Arc<Site>),
+    /// These servers, in this order.
+    Fixed(Vec<Target>),
+    /// The first of these smart hosts that accepts the mail.
+    SmartHosts(Vec<SmartHost>),
+}
+
+impl RouteKey {
+    /// Returns whether the hosts are the recipient's own, found through DNS.
+    pub(crate) fn is_by_mx(&self) -> bool {
+        matches!(self, RouteKey::Mx(_) | RouteKey::Site(_))
+    }
+
+    /// The known provider that runs its hosts.
+    pub(crate) fn provider(&self) -> Option<&str> {
+        match self {
+            RouteKey::Site(site) => site.provider.as_deref(),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn smart_hosts(&self) -> &[SmartHost] {
+        match self {
+            RouteKey::SmartHosts(hosts) => hosts,
+            _ => &[],
+        }
+    }
+
+    /// Returns whether one host's reply speaks for all. Configured hosts are independent fallbacks
+    /// instead.
+    pub(crate) fn is_one_receiver(&self) -> bool {
+        match self {
+            RouteKey::Mx(_) | RouteKey::Site(_) => true,
+            RouteKey::Fixed(targets) => targets.len() == 1,
+            RouteKey::SmartHosts(hosts) => hosts.len() == 1,
+        }
+    }
+
+    /// Returns the host names for display, in order of preference.
+    pub(crate) fn hosts(&self) -> Vec<String> {
+        match self {
+            RouteKey::Mx(domain) => vec![domain.clone()],
+            RouteKey::Site(site) => site
+                .hosts
+                .iter()
+                .take(HOSTS_MAX)
+                .map(|mx| mx.host.clone())
+                .collect(),
+            RouteKey::Fixed(targets) => targets.iter().map(ToString::to_string).collect(),
+            RouteKey::SmartHosts(hosts) => {
+                hosts.iter().map(|host| host.target.to_string()).collect()
+            }
+        }
+    }
+
+    /// Returns the names of the Secrets used to log in on this route.
+    pub(crate) fn credentials(&self) -> impl Iterator<Item = &str> {
+        let hosts = self.smart_hosts();
+        let logins = hosts.iter().filter_map(|host| host.login.as_ref());
+        logins.map(|login| &*login.credential)
+    }
+}
+
+/// For logs.
+impl fmt::Display for RouteKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.hosts().join(", "))
+    }
+}
+
+/// This relay's own names and addresses, for loop detection.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct OwnIdentity {
+    /// The lower-case names of the relay's nodes.
+    pub(crate) names: Vec<String>,
+    /// The addresses of the relay's nodes, on any port.
+    pub(crate) addresses: Vec<IpAddr>,
+    /// The sockets on which this process listens.
+    pub(crate) listen: Vec<SocketAddr>,
+}
+
+impl OwnIdentity {
+    /// Returns whether a connection to this address and port would reach this relay.
+    fn matches(&self, ip: IpAddr, port: u16) -> bool {
+        let ip = ip.to_canonical();
+        let here = |at: &SocketAddr| {
+            at.port() == port && (at.ip() == ip || at.ip().is_unspecified() && is_local(ip))
+        };
+        self.addresses.contains(&ip) || self.listen.iter().any(here)
+    }
+}
+
+/// Returns whether an address is local, by trying to bind to it.
+fn is_local(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_ok()
+}
+
+/// The result of resolving a next hop.
+pub(crate) enum Resolution {
+    Route(Route),
+    /// The domain has MX hosts, so its mail belongs to a site.
+    Site(String),
+}
+
+/// Looks up a domain's MX records and whether they are DNSSEC-signed. All routing must use this
+/// function: validated and plain lookups are cached separately, and differing responses would make
+/// mail loop between queues.
+pub(crate) async fn mx(resolver: &Resolver, domain: &str, dane: Dane) -> (MxAnswer, bool) {
+    match dane {
+        Dane::Disabled => (resolver.mx(domain).await, false),
+        Dane::TrustResolver => {
+            let validated = resolver.validated_mx(domain).await;
+            (validated.answer, validated.secure)
+        }
+    }
+}
+
+/// Resolves a route to its hops, in order of preference. Error texts may contain
+/// [`route::ANY_DOMAIN`].
+pub(crate) async fn hops(
+    via: &RouteKey,
+    resolver: &Resolver,
+    own: &OwnIdentity,
+    port: u16,
+    ipv4_only: bool,
+    dane: Dane,
+) -> Result<Resolution, NoRoute> {
+    let usable = |host: &str, ips| {
+        family::usable_addresses(host, ips, ipv4_only, |ip| own.matches(ip, port))
+    };
+    let route = match via {
+        RouteKey::Mx(destination) => match route::literal(destination) {
+            Some(ip) => {
+                usable(destination, vec![ip]).map_err(NoRoute::temporary)?;
+                route::to_literal(destination, ip, port, |ip| own.matches(ip, port))
+            }
+            None => match mx(resolver, destination, dane).await.0 {
+                MxAnswer::Hosts(_) | MxAnswer::NoMx => {
+                    return Ok(Resolution::Site(destination.clone()));
+                }
+                // The remaining responses have no hosts, so this only produces the error.
+                answer => route::hosts(destination, answer, &own.names, &mut rand::rng())
+                    .map(|_| Route::from_hosts(Vec::new())),
+            },
+        },
+        RouteKey::Site(site) => resolve_mx_hosts(site, resolver, own, port, usable).await,
+        RouteKey::Fixed(targets) => {
+            let hosts: Vec<_> = targets.iter().cloned().map(without_login).collect();
+            resolve_configured(&hosts, false, resolver, usable).await
+        }
+        RouteKey::SmartHosts(hosts) => resolve_configured(hosts, true, resolver, usable).await,
+    };
+    route.map(Resolution::Route)
+}
+
+async fn resolve_mx_hosts(
+    site: &Site,
+    resolver: &Resolver,
+    own: &OwnIdentity,
+    port: u16,
+    usable: impl Fn(&str, Vec<IpAddr>) -> Result<Vec<IpAddr>, String>,
+) -> Result<Route, NoRoute> {
+    let (domain, answer) = (route::ANY_DOMAIN, MxAnswer::Hosts(site.hosts.clone()));
+    let route::Hosts { mut hosts, backup } =
+        route::hosts(domain, answer, &own.names, &mut rand::rng())?;
+    let cut = hosts.len() > HOSTS_MAX;
+    hosts.truncate(HOSTS_MAX);
+    let ask = |host: MxHost| async {
+        let answer = match route::parse_mx_address(&host.host) {
+            Some(ip) => AddressAnswer::Found(vec![ip]),
+            None => resolver.addresses(&host.host).await,
+        };
+        let answer = match answer {
+            AddressAnswer::Found(ips) => match usable(&host.host, ips) {
+                Ok(ips) => AddressAnswer::Found(ips),
+                Err(reason) => AddressAnswer::TempFail(reason),
+            },
+            answer => answer,
+        };
+        (host, answer)
+    };
+    let mut found: Vec<(MxHost, AddressAnswer)> = hosts
+        .into_iter()
+        .map(ask)
+        .collect::<FuturesOrdered<_>>()
+        .collect()
+        .await;
+    let is_own = |ip| own.matches(ip, port);
+    let excluded = exclude(site, &mut found, is_own);
+    let route = route::hops(domain, found, port, backup, cut, is_own);
+    let mut route = route.map_err(|no| match excluded.contains(&no.text) {
+        true => NoRoute::forbidden(no.text),
+        false => no,
+    })?;
+    for hop in &mut route.hops {
+        hop.demand(site.demand(&hop.host));
+    }
+    Ok(route)
+}
+
+/// Marks hosts excluded by the site's TLS policy as unreachable (RFC 8461 section 8.4) and returns
+/// the reasons. This relay's own address is kept to determine which hosts are preferred over it,
+/// and is never connected to.
+fn exclude(
+    site: &Site,
+    found: &mut [(MxHost, AddressAnswer)],
+    is_own: impl Fn(IpAddr) -> bool,
+) -> Vec<String> {
+    let mut reasons = Vec::new();
+    for (mx, answer) in found {
+        let demand = site.demand(&mx.host);
+        let is_ours =
+            matches!(answer, AddressAnswer::Found(ips) if ips.iter().any(|ip| is_own(*ip)));
+        if let Some(reason) =
+            tls_requirements::exclusion_reason(&mx.host, demand).filter(|_| !is_ours)
+        {
+            tls_requirements::record_policy_result(demand, false);
+            *answer = AddressAnswer::TempFail(reason.clone());
+            reasons.push(reason);
+        }
+    }
+    reasons
+}
+
+/// Represents a configured inbound target as a smart host without a login.
+fn without_login(target: Target) -> SmartHost {
+    SmartHost {
+        target,
+        login: None,
+        sender: None,
+        limits: SmartHostLimits::default(),
+        rewrites: Default::default(),
+        single_signature: false,
+        recipient_domains: Default::default(),
+        owner: None,
+    }
+}
+
+/// Resolves configured servers. A lookup failure is a config error, so it always defers and never
+/// bounces.
+async fn resolve_configured(
+    servers: &[SmartHost],
+    smart_host: bool,
+    resolver: &Resolver,
+    usable: impl Fn(&str, Vec<IpAddr>) -> Result<Vec<IpAddr>, String>,
+) -> Result<Route, NoRoute> {
+    let ask = |server: &SmartHost| {
+        let host = server.target.host.clone();
+        async move {
+            match &host {
+                Host::Ip(ip) => Ok(vec![*ip]),
+                Host::Name(name) => resolver.resolve_configured_host(name).await,
+            }
+        }
+    };
+    let asked = servers.iter().map(ask).collect::<FuturesOrdered<_>>();
+    let found: Vec<Result<Vec<IpAddr>, String>> = asked.collect().await;
+    let mut hosts: Vec<Vec<Hop>> = Vec::new();
+    let mut reason = String::from("no server is declared");
+    for (server, found) in servers.iter().zip(found) {
+        let target = &server.target;
+        // A trailing dot only affects the lookup and is not part of the name.
+        let host = target.host.to_string();
+        let host = host.trim_end_matches('.');
+        let hop = |ip| Hop {
+            host: host.to_owned(),
+            address: SocketAddr::new(ip, target.port),
+            tls: target.tls,
+            ca: target.ca.clone(),
+            demand: TlsRequirement::Nothing,
+            lmtp: target.lmtp,
+            smart_host,
+            login: server.login.clone(),
+            sender: server.sender.clone(),
+            quota: Quota::for_host(server),
+            recipients_per_message: server.limits.recipients_per_message,
+            rewrites: server.rewrites.clone(),
+            single_signature: server.single_signature,
+        };
+        let usable = found.and_then(|ips| usable(host, ips));
+        let ips = usable.unwrap_or_else(|text| {
+            reason = text;
+            Vec::new()
+        });
+        hosts.push(ips.into_iter().map(hop).collect());
+    }
+    let all_found = hosts.iter().all(|host| !host.is_empty());
+    let route = Route::from_hosts(hosts);
+    // RFC 3463 X.4.3: directory server failure.
+    if route.hops.is_empty() {
+        Err(NoRoute {
+            permanent: false,
+            enhanced: "4.4.3",
+            text: reason,
+        })
+    } else {
+        let whole = route.is_complete && all_found;
+        Ok(Route {
+            is_complete: whole,
+            ..route
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_listening_sockets_are_detected() {
+        let listening = |at: &str| OwnIdentity {
+            listen: vec![at.parse().expect("an address")],
+            ..OwnIdentity::default()
+        };
+        let is =
+            |own: &OwnIdentity, ip: &str, port| own.matches(ip.parse().expect("an address"), port);
+        let everywhere = listening("0.0.0.0:25");
+        assert!(is(&everywhere, "127.0.0.1", 25) && is(&everywhere, "127.0.0.9", 25));
+        assert!(is(&everywhere, "::ffff:127.0.0.1", 25));
+        assert!(!is(&everywhere, "127.0.0.1", 2525), "another server's port");
+        assert!(!is(&everywhere, "192.0.2.1", 25), "another machine");
+        let one = listening("127.0.0.1:25");
+        assert!(is(&one, "127.0.0.1", 25) && !is(&one, "127.0.0.2", 25));
+        let told = OwnIdentity {
+            addresses: vec!["192.0.2.1".parse().expect("an address")],
+            ..OwnIdentity::default()
+        };
+        assert!(is(&told, "192.0.2.1", 25));
+    }
+}

@@ -1,0 +1,249 @@
+//! Checks a domain's MTA-STS policy: its TXT record, the queue's copy, and a fetch if due. Each
+//! domain has at most one check running.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use dns::{Answer, Resolver};
+use parking_lot::Mutex;
+use rpc::QueueClient;
+use tls_policy::cache::{DueFetch, FetchedPolicy};
+use tls_policy::sts::{Mode, Policy, Record, policy_host, record_name};
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+
+use super::fetch::{FetchError, fetch};
+use super::stored;
+use super::table::{Entry, Table};
+use crate::clock::now;
+use crate::connect::tls::Trust;
+use crate::http::Proxies;
+
+/// Maximum concurrent TXT lookups and queue reads. `MAX_CONCURRENT_FETCHES` limits fetches. Each
+/// uses a socket.
+const MAX_CONCURRENT_LOOKUPS: usize = 256;
+const MAX_CONCURRENT_FETCHES: usize = 128;
+/// Timeout for the TXT lookup. Some name servers ignore queries for unknown names.
+const TXT_TIMEOUT: Duration = Duration::from_secs(3);
+/// After a lookup times out, mail waits only [`SHORT_TXT_TIMEOUT`] for further lookups during this
+/// period.
+const SHORT_TIMEOUT_PERIOD_MS: u64 = 5 * 60_000;
+/// Long enough for a response that was late last time and is now in the name server's cache.
+const SHORT_TXT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Interval for reading a domain's policy from the queue while no fetch is due.
+const READ_INTERVAL_MS: u64 = 5 * 60_000;
+/// Retry delay after a failed queue request.
+const QUEUE_RETRY_MS: u64 = 60_000;
+
+/// The MTA-STS policies of the domains that this node has mail for.
+pub(crate) struct Policies {
+    queue: QueueClient,
+    resolver: Resolver,
+    proxies: Proxies,
+    trust: Arc<Trust>,
+    port: u16,
+    /// Cancels running checks.
+    abort: CancellationToken,
+    table: Mutex<Table>,
+    lookups: Semaphore,
+    fetches: Semaphore,
+}
+
+impl Policies {
+    pub(crate) fn new(
+        queue: QueueClient,
+        resolver: Resolver,
+        proxies: Proxies,
+        trust: Arc<Trust>,
+        port: u16,
+        abort: CancellationToken,
+    ) -> Arc<Policies> {
+        Arc::new(Policies {
+            queue,
+            resolver,
+            proxies,
+            trust,
+            port,
+            abort,
+            table: Mutex::default(),
+            lookups: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
+            fetches: Semaphore::new(MAX_CONCURRENT_FETCHES),
+        })
+    }
+
+    /// Checks and returns a domain's current policy. Cancel safe: the check continues in the
+    /// background.
+    pub(crate) async fn policy_for(self: &Arc<Self>, domain: &str) -> Option<Arc<Policy>> {
+        let (ready, is_new) = self.with_entry(domain, |entry, _| {
+            let is_new = entry.checking.is_none();
+            (entry.checking.get_or_insert_default().clone(), is_new)
+        });
+        if is_new {
+            let check = self.clone().check(domain.to_owned(), ready.clone());
+            // A cancelled check must not release mail, because the policy is still unknown.
+            tokio::spawn(self.abort.clone().run_until_cancelled_owned(check));
+        }
+        ready.cancelled().await;
+        self.with_entry(domain, |entry, now_ms| {
+            entry.cached.current(now_ms).map(|one| one.policy.clone())
+        })
+    }
+
+    pub(crate) fn forget_unused(&self) {
+        let now_ms = self.now_ms();
+        self.table.lock().forget_unused(now_ms);
+    }
+
+    /// Returns cluster time, which the stored copies' expiry is based on.
+    fn now_ms(&self) -> u64 {
+        self.queue.view().cluster_time_ms(now()).unwrap_or_else(|| {
+            let since = SystemTime::now().duration_since(UNIX_EPOCH);
+            u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+        })
+    }
+
+    fn with_entry<T>(&self, domain: &str, change: impl FnOnce(&mut Entry, u64) -> T) -> T {
+        let now_ms = self.now_ms();
+        self.table
+            .lock()
+            .with(domain, now_ms, |entry| change(entry, now_ms))
+    }
+
+    /// Runs a policy check. Cancels `ready` as soon as mail no longer needs to wait.
+    async fn check(self: Arc<Self>, domain: String, ready: CancellationToken) {
+        if let Some(due) = self.due(&domain, &ready).await {
+            if !due.is_news {
+                ready.cancel();
+            }
+            self.fetch(&domain, due.id).await;
+        }
+        let unwritten = self.with_entry(&domain, |entry, now_ms| {
+            entry.checking = None;
+            let is_due = entry.write_due_ms.take_if(|at| *at <= now_ms).is_some();
+            entry.cached.current(now_ms).filter(|_| is_due).cloned()
+        });
+        ready.cancel();
+        if let Some(fetched) = unwritten
+            && !stored::write(&self.queue, &domain, &fetched).await
+        {
+            self.with_entry(&domain, |entry, now_ms| {
+                entry.write_due_ms = Some(now_ms + QUEUE_RETRY_MS);
+            });
+        }
+    }
+
+    /// Queries DNS and the queue, and returns the policy to fetch, if any.
+    async fn due(&self, domain: &str, ready: &CancellationToken) -> Option<DueFetch> {
+        let (reads, is_silent) = self.with_entry(domain, |entry, now_ms| {
+            (entry.read_due_ms <= now_ms, now_ms < entry.silent_until_ms)
+        });
+        let _permit = self.lookups.acquire().await;
+        let read = async {
+            if reads {
+                self.read(domain).await;
+            }
+        };
+        let mut txt_lookup = pin!(self.record(domain));
+        let soon = async {
+            match is_silent {
+                true => tokio::time::timeout(SHORT_TXT_TIMEOUT, &mut txt_lookup)
+                    .await
+                    .ok(),
+                false => Some((&mut txt_lookup).await),
+            }
+        };
+        let record = match tokio::join!(soon, read) {
+            (Some(record), ()) => record,
+            (None, ()) => {
+                ready.cancel();
+                txt_lookup.await
+            }
+        };
+        let due = || {
+            self.with_entry(domain, |entry, now_ms| {
+                entry.cached.due_fetch(record.as_ref(), now_ms)
+            })
+        };
+        // Another node may have fetched it already.
+        if !reads && due()?.is_news {
+            self.read(domain).await;
+        }
+        due()
+    }
+
+    async fn record(&self, domain: &str) -> Option<Record> {
+        let name = record_name(domain);
+        let answer = tokio::time::timeout(TXT_TIMEOUT, self.resolver.txt(&name)).await;
+        self.with_entry(domain, |entry, now_ms| {
+            entry.silent_until_ms = if answer.is_err() {
+                now_ms + SHORT_TIMEOUT_PERIOD_MS
+            } else {
+                0
+            };
+        });
+        match answer {
+            Ok(Answer::Found(records)) => Record::from_txt_records(&records).ok(),
+            _ => None,
+        }
+    }
+
+    async fn read(&self, domain: &str) {
+        let found = stored::read(&self.queue, domain).await;
+        if let Err(error) = &found {
+            tracing::debug!(
+                domain,
+                error,
+                "the queue's copy of the MTA-STS policy cannot be read"
+            );
+        }
+        self.with_entry(domain, |entry, now_ms| {
+            entry.read_due_ms = now_ms
+                + if found.is_ok() {
+                    READ_INTERVAL_MS
+                } else {
+                    QUEUE_RETRY_MS
+                };
+            if let Ok(Some(stored)) = found {
+                entry.cached.adopt(stored);
+            }
+        });
+    }
+
+    async fn fetch(&self, domain: &str, id: String) {
+        let _permit = self.fetches.acquire().await;
+        let tls = self.trust.for_pool();
+        let found = fetch(domain, &self.resolver, &self.proxies, &tls, self.port).await;
+        let result = match &found {
+            Ok(_) => "fetched",
+            Err(FetchError::Unavailable(_)) => "no_answer",
+            Err(FetchError::InvalidResponse(_)) => "faulty",
+        };
+        metrics::counter!("postroad_mta_sts_fetches_total", "result" => result).increment(1);
+        let error = match found {
+            Ok(policy) => {
+                tracing::info!(domain, id, mode = %policy.mode, "fetched an MTA-STS policy");
+                return self.with_entry(domain, |entry, at_ms| {
+                    let policy = Arc::new(policy);
+                    entry.cached.replace(FetchedPolicy { id, at_ms, policy });
+                    entry.write_due_ms = Some(0);
+                });
+            }
+            Err(error) => error,
+        };
+        let mode = self.with_entry(domain, |entry, now_ms| {
+            entry.cached.fail(id, now_ms);
+            entry.cached.current(now_ms).map(|one| one.policy.mode)
+        });
+        let host = policy_host(domain);
+        match mode {
+            // This may be an attack, so log a warning (RFC 8461 section 3.3).
+            Some(Mode::Enforce | Mode::Testing) => {
+                tracing::warn!(host, %error, "an MTA-STS policy cannot be refreshed; keeping the previous one until it expires");
+            }
+            Some(Mode::None) | None => {
+                tracing::info!(host, %error, "an MTA-STS policy is announced and cannot be fetched; mail goes as without one");
+            }
+        }
+    }
+}
