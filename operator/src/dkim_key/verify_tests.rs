@@ -7,8 +7,7 @@ use resource::DkimAlgorithm;
 use super::super::keymaker::generate;
 use super::*;
 
-#[path = "../../../crates/mail/dns/tests/support/knot.rs"]
-mod knot;
+use test_support::knot;
 
 fn key() -> PublicKey {
     PublicKey {

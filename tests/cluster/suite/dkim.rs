@@ -16,9 +16,7 @@ use crate::relay::{MAIL, Relay, SHORT_TIMEOUT};
 use crate::smtp;
 use crate::traffic::wait_until_accepted_from;
 
-#[allow(dead_code, reason = "other tests look for a free port")]
-#[path = "../../../crates/mail/dns/tests/support/knot.rs"]
-mod knot;
+use test_support::knot;
 
 pub use knot::Knot;
 

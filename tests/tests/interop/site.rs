@@ -15,10 +15,10 @@ use harness::queue::free_address;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use super::verification::knot::{self, Knot};
 use super::verification::results;
 use super::world::{domain, until, up_command};
 use super::{ARRIVAL_TIMEOUT, Dialogue};
+use test_support::knot::{self, Knot};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// Debian's Python, which can import modules from Debian packages.

@@ -9,9 +9,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use harness::queue::free_address;
 
-#[allow(dead_code, reason = "the resolver's own tests need all of it")]
-#[path = "../../../crates/mail/dns/tests/support/knot.rs"]
-pub mod knot;
+use test_support::knot;
 
 use super::next_hops::{NextHop, Server};
 use super::signatures::Key;

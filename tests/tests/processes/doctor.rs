@@ -9,9 +9,7 @@ use harness::name_server;
 use harness::process::node::program;
 use serde_json::Value;
 
-#[allow(dead_code, reason = "the resolver's own tests need all of it")]
-#[path = "../../../crates/mail/dns/tests/support/knot.rs"]
-mod knot;
+use test_support::knot;
 
 use knot::Knot;
 

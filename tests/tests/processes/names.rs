@@ -12,11 +12,7 @@ use harness::process::node::{Process, program};
 use harness::process::{Client, Load, Sink};
 use hickory_resolver::proto::op::ResponseCode;
 
-#[allow(dead_code, reason = "the resolver's own tests need all of it")]
-#[path = "../../../crates/mail/dns/tests/support/double.rs"]
-mod double;
-
-use double::{FakeNameServer, code, records};
+use test_support::fake_dns::{FakeNameServer, code, records};
 
 /// Environment variable set for the test process inside the namespaces. Its value is a temporary
 /// directory.

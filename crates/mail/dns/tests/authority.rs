@@ -5,12 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use dns::{AuthoritativeResolver, TxtAnswer};
 
-#[allow(
-    dead_code,
-    reason = "the operator's tests change records while it runs"
-)]
-#[path = "support/knot.rs"]
-mod knot;
+use test_support::knot;
 
 const SERVERS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, 1)),

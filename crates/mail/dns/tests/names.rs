@@ -9,11 +9,7 @@ use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::rdata::MX;
 use hickory_resolver::proto::rr::{Name, RData, Record};
 
-#[allow(dead_code, reason = "another test needs port 53")]
-#[path = "support/double.rs"]
-mod double;
-
-use double::{FakeNameServer, Response, code, records, respond};
+use test_support::fake_dns::{FakeNameServer, Response, code, records, respond};
 
 /// A resolver with its own temporary `resolv.conf` and hosts file.
 struct TestResolver {

@@ -8,18 +8,16 @@ use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::rdata::TXT;
 use hickory_resolver::proto::rr::{Name, RData, Record};
 
-#[allow(dead_code, reason = "other tests need other ways to start it")]
-#[path = "support/double.rs"]
-mod double;
+use test_support::fake_dns;
 
-use double::{FakeNameServer, Response, code, records, respond};
+use fake_dns::{FakeNameServer, Response, code, records, respond};
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
 fn secure(response: Response) -> Response {
-    response.map(|answer| double::Answer {
+    response.map(|answer| fake_dns::Answer {
         secure: true,
         ..answer
     })

@@ -6,8 +6,8 @@ use hickory_resolver::proto::op::ResponseCode;
 use tokio::net::TcpStream;
 use tokio::time::{Duration, Instant, sleep};
 
-use super::double::{FakeNameServer, code, records};
 use super::{INSIDE, WAIT_TIMEOUT, rerun_in_namespaces};
+use test_support::fake_dns::{FakeNameServer, code, records};
 
 /// Peer addresses of the queue nodes: a literal, and a name that has only an AAAA record.
 const PEERS: [&str; 3] = ["[::1]:7101", "six.test:7201", "[::1]:7301"];

@@ -12,8 +12,6 @@ mod recipients;
 mod recipients_tls;
 mod self_signed;
 mod spf;
-#[path = "../../../../mail/verify/tests/suite/spf_cases.rs"]
-mod spf_cases;
 mod starting;
 mod submission;
 mod tenants;

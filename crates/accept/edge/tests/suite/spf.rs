@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 use dns::Resolver;
 
 use crate::logins::with_account;
-use crate::spf_cases::{Case, scenarios};
 use crate::world::border::{CONTENT, InboundFixture, VERSIONS};
 use crate::world::{Client, catalog};
+use test_support::spf_cases::{Case, scenarios};
 
 /// Prints the first SPF result of each field that it is given, as the package `authres` reads it.
 const READER: &str = "

@@ -7,6 +7,5 @@ mod dkim;
 mod dmarc;
 mod field;
 mod spf;
-mod spf_cases;
 mod support;
 mod tree_walk;

@@ -4,8 +4,8 @@ use dns::{AddressAnswer, Answer, Resolver, Scripted};
 use verify::spf::{self, SpfError};
 use verify::{Outcome, iprev};
 
-use crate::spf_cases::scenarios;
 use crate::support::{OTHER, OWN, ip};
+use test_support::spf_cases::scenarios;
 
 #[tokio::test]
 async fn the_public_suite_passes() {

@@ -2,8 +2,5 @@
 
 mod dmarc;
 mod faults;
-#[allow(dead_code, reason = "the resolver's own tests need all of it")]
-#[path = "../../../../mail/dns/tests/support/knot.rs"]
-mod knot;
 mod verdicts;
 mod world;

@@ -15,7 +15,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-use crate::knot::{self, Knot};
+use test_support::knot::{self, Knot};
 
 pub const POLICY: &str = "version: STSv1\nmode: enforce\nmx: mail.shop.example\nmax_age: 604800\n";
 pub const SPF: &str = "shop.example. IN TXT \"v=spf1";

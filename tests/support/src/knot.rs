@@ -41,6 +41,7 @@ fn program() -> Option<&'static str> {
     })
 }
 
+/// A running `knotd` process.
 pub struct Knot {
     process: Child,
     folder: PathBuf,

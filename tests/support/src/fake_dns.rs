@@ -18,9 +18,12 @@ const UDP_BYTES_MAX: usize = 512;
 /// The response to one query, or `None` to stay silent.
 pub type Response = Option<Answer>;
 
+/// A scripted DNS response.
 #[derive(Clone, Debug)]
 pub struct Answer {
+    /// The response code.
     pub code: ResponseCode,
+    /// The answer section.
     pub records: Vec<Record>,
     /// Sets the RA (recursion available) bit.
     pub recursive: bool,
@@ -28,6 +31,7 @@ pub struct Answer {
     pub authoritative: bool,
     /// Sets the AD (authentic data) bit if the query requested it.
     pub secure: bool,
+    /// Delay before the response is sent.
     pub after: Duration,
 }
 
@@ -55,10 +59,12 @@ pub fn records(lines: &[&str]) -> Response {
     respond(ResponseCode::NoError, lines.iter().map(record).collect())
 }
 
+/// Builds a response without records.
 pub fn code(code: ResponseCode) -> Response {
     respond(code, Vec::new())
 }
 
+/// Builds an immediate, unauthenticated response from a recursive server.
 pub fn respond(code: ResponseCode, records: Vec<Record>) -> Response {
     Some(Answer {
         code,
@@ -72,7 +78,9 @@ pub fn respond(code: ResponseCode, records: Vec<Record>) -> Response {
 
 type Script = Arc<dyn Fn(&str, bool) -> Response + Send + Sync>;
 
+/// A running name server. It stops when it is dropped.
 pub struct FakeNameServer {
+    /// The UDP and TCP address of the server.
     pub address: SocketAddr,
     queries: Arc<Mutex<Vec<String>>>,
     _tasks: JoinSet<()>,

@@ -7,13 +7,19 @@ use serde_json::Value;
 
 /// Cases that share their zone.
 pub struct Scenario {
+    /// The DNS records of the scenario.
     pub zone: Scripted,
+    /// The test cases.
     pub cases: Vec<Case>,
 }
 
+/// One SPF check.
 pub struct Case {
+    /// The name of the case in the suite.
     pub name: String,
+    /// The IP address of the SMTP client.
     pub client: IpAddr,
+    /// The HELO argument.
     pub helo: String,
     /// Empty for the null sender.
     pub mail_from: String,
@@ -21,6 +27,7 @@ pub struct Case {
     pub results: Vec<String>,
 }
 
+/// Parses the YAML text of the suite.
 pub fn scenarios(suite: &str) -> Vec<Scenario> {
     let documents: Vec<Value> = serde_saphyr::from_multiple(suite).unwrap();
     let scenario = |document: &Value| {

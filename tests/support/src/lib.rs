@@ -1,0 +1,5 @@
+//! DNS fixtures that the tests of several crates share.
+
+pub mod fake_dns;
+pub mod knot;
+pub mod spf_cases;
