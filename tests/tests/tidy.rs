@@ -10,8 +10,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use graph::{GRAPH, TEST_PACKAGES};
-
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
@@ -42,93 +40,6 @@ fn files() -> Vec<(String, String)> {
 
 fn is_rust(name: &str) -> bool {
     name.ends_with(".rs") && !name.contains("/src/gen/")
-}
-
-/// Returns each workspace package with its normal dependencies.
-fn packages() -> BTreeMap<String, BTreeSet<String>> {
-    let out = Command::new(env!("CARGO"))
-        .args([
-            "metadata",
-            "--format-version",
-            "1",
-            "--no-deps",
-            "--offline",
-        ])
-        .current_dir(root())
-        .output()
-        .expect("cargo runs");
-    assert!(out.status.success(), "{out:?}");
-    let metadata: serde_json::Value = serde_json::from_slice(&out.stdout).expect("it is JSON");
-    let text = |value: &serde_json::Value| value.as_str().unwrap_or_default().to_owned();
-    let all = metadata["packages"].as_array().expect("there are packages");
-    all.iter()
-        .map(|package| {
-            let dependencies = package["dependencies"].as_array().into_iter().flatten();
-            let used = dependencies
-                .filter(|dependency| dependency["kind"].is_null())
-                .map(|dependency| text(&dependency["name"]));
-            (text(&package["name"]), used.collect())
-        })
-        .collect()
-}
-
-#[test]
-fn crates_use_only_what_the_code_map_allows() {
-    let packages = packages();
-    let mut wrong = Vec::new();
-    for (name, used) in &packages {
-        if TEST_PACKAGES.contains(&name.as_str()) {
-            continue;
-        }
-        let Some((_, workspace, libraries)) = GRAPH.iter().find(|(known, ..)| known == name) else {
-            wrong.push(format!("{name} is not in the code map"));
-            continue;
-        };
-        for dependency in used {
-            let ours = packages.contains_key(dependency);
-            let allowed = match libraries {
-                _ if ours => workspace.contains(&dependency.as_str()),
-                None => true,
-                Some(libraries) => libraries.contains(&dependency.as_str()),
-            };
-            if !allowed {
-                wrong.push(format!("{name} may not use {dependency}"));
-            }
-        }
-    }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-/// The diagram omits an edge if a longer path leads to the same crate.
-#[test]
-fn the_architecture_draws_the_crate_graph() {
-    let graph: imports::Graph<'_> = GRAPH
-        .iter()
-        .map(|(name, used, _)| (*name, used.iter().copied().collect()))
-        .collect();
-    let mut drawing = String::from("```mermaid\ngraph TD\n");
-    for (name, used) in graph.iter().filter(|(_, used)| !used.is_empty()) {
-        let indirect: BTreeSet<&str> = used
-            .iter()
-            .flat_map(|other| imports::reachable(&graph, other))
-            .collect();
-        let direct: Vec<&str> = used.difference(&indirect).copied().collect();
-        drawing.push_str(&format!("    {name} --> {}\n", direct.join(" & ")));
-    }
-    drawing.push_str("```\n");
-    let page = fs::read_to_string(root().join("ARCHITECTURE.md")).expect("ARCHITECTURE.md");
-    assert!(page.contains(&drawing), "ARCHITECTURE.md needs:\n{drawing}");
-}
-
-#[test]
-fn core_crates_disallow_clock_access() {
-    for (core, ..) in GRAPH.iter().filter(|(_, _, libraries)| libraries.is_some()) {
-        let path = root().join("crates").join(core).join(".clippy.toml");
-        let text = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
-        for name in ["std::time::Instant::now", "std::time::SystemTime::now"] {
-            assert!(text.contains(name), "{} misses {name}", path.display());
-        }
-    }
 }
 
 /// Doctests are turned off in every manifest, so a Rust example would never be compiled.

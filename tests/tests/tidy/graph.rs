@@ -1,236 +1,191 @@
-//! The allowed dependencies between packages.
+//! Checks the dependencies between crates against the layout in `ARCHITECTURE.md`.
 
-/// A package, its allowed workspace dependencies, and its allowed external crates.
-type Rule = (
-    &'static str,
-    &'static [&'static str],
-    Option<&'static [&'static str]>,
-);
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+use std::process::Command;
 
-/// Each package's allowed workspace dependencies (see the code map in `ARCHITECTURE.md`) and, for
-/// pure cores, external crates. `None` allows any crate, for drivers that own sockets, tasks and
-/// clocks.
-pub const GRAPH: &[Rule] = &[
-    ("keys", &[], Some(KEYS_LIBRARIES)),
-    ("mail", &[], Some(CORE_LIBRARIES)),
-    ("events", &["mail"], Some(&["jiff", "serde", "serde_json"])),
-    ("mime", &["mail"], Some(MIME_LIBRARIES)),
-    ("sasl", &[], Some(SASL_LIBRARIES)),
-    ("token", &[], Some(TOKEN_LIBRARIES)),
-    ("smtp", &["mail", "sasl", "events"], Some(CORE_LIBRARIES)),
-    ("queue", &["mail", "events"], Some(CORE_LIBRARIES)),
-    (
-        "resource",
-        &["events", "keys", "mail", "sasl", "token"],
-        Some(RESOURCE_LIBRARIES),
-    ),
-    (
-        "policy",
-        &["mail", "resource", "sasl", "token"],
-        Some(DECIDING_LIBRARIES),
-    ),
-    ("key-lifecycle", &["resource"], Some(&["jiff"])),
-    ("authority", &["keys", "proto"], None),
-    ("dns", &["mail"], None),
-    ("verify", &["dns", "mail"], None),
-    ("checks", &["dns", "mail", "mime", "verify"], None),
-    ("milter", &["mail"], None),
-    ("tls-client", &["keys"], None),
-    ("tls-policy", &["keys"], Some(TLS_POLICY_LIBRARIES)),
-    ("proto", &["keys", "mail", "events"], None),
-    ("gateway", &["proto"], None),
-    (
-        "edge",
-        &[
-            "keys",
-            "mail",
-            "policy",
-            "sasl",
-            "smtp",
-            "token",
-            "resource",
-            "dns",
-            "proto",
-            "verify",
-            "milter",
-            "tls-client",
-        ],
-        None,
-    ),
-    ("history", &["events", "mail"], None),
-    ("history-service", &["events", "history", "proto"], None),
-    ("wal", &["mail", "queue"], None),
-    (
-        "replica",
-        &["events", "mail", "proto", "queue", "resource", "wal"],
-        None,
-    ),
-    (
-        "leader",
-        &["mail", "proto", "queue", "replica", "resource", "wal"],
-        Some(DECIDING_LIBRARIES),
-    ),
-    (
-        "queue-node",
-        &[
-            "leader",
-            "mail",
-            "pacing",
-            "proto",
-            "queue",
-            "replica",
-            "resource",
-            "wal",
-            "events",
-            "history-service",
-        ],
-        None,
-    ),
-    (
-        "suppression",
-        &["events", "mail", "proto", "resource", "smtp"],
-        None,
-    ),
-    (
-        "webhook",
-        &["delivery", "dns", "events", "keys", "proto", "resource"],
-        None,
-    ),
-    ("lease", &["mail", "proto"], Some(DECIDING_LIBRARIES)),
-    ("pacing", &["proto"], Some(&[])),
-    ("web", &["mail"], None),
-    ("inbox", &["checks", "web"], None),
-    (
-        "feedback",
-        &["events", "mail", "proto", "resource", "smtp", "suppression"],
-        None,
-    ),
-    (
-        "delivery",
-        &[
-            "feedback",
-            "keys",
-            "lease",
-            "mail",
-            "mime",
-            "pacing",
-            "sasl",
-            "smtp",
-            "resource",
-            "dns",
-            "proto",
-            "events",
-            "suppression",
-            "tls-client",
-            "tls-policy",
-        ],
-        None,
-    ),
-    (
-        "doctor",
-        &["delivery", "dns", "resource", "tls-policy", "verify"],
-        None,
-    ),
-    (
-        "postroad",
-        &[
-            "keys",
-            "mail",
-            "sasl",
-            "smtp",
-            "queue",
-            "resource",
-            "dns",
-            "proto",
-            "edge",
-            "replica",
-            "wal",
-            "queue-node",
-            "delivery",
-            "events",
-            "suppression",
-            "webhook",
-            "checks",
-            "doctor",
-            "web",
-            "inbox",
-        ],
-        None,
-    ),
-    (
-        "operator",
-        &[
-            "authority",
-            "key-lifecycle",
-            "keys",
-            "mail",
-            "sasl",
-            "resource",
-            "proto",
-            "dns",
-            "gateway",
-        ],
-        None,
-    ),
+use super::{imports, root};
+
+/// The directories of the shipped crates, lowest layer first. A crate may use its own group and
+/// lower layers, but not the other groups of its layer.
+const LAYERS: &[&[&str]] = &[
+    &["crates/base"],
+    &["crates/mail"],
+    &["proto"],
+    &["crates/cluster"],
+    &["crates/accept", "crates/queue", "crates/deliver"],
+    &["crates/tools"],
+    &["crates/postroad", "operator"],
 ];
 
-/// Packages that are not shipped, and may depend on anything that they test.
-pub const TEST_PACKAGES: &[&str] = &[
-    "tests",
-    "harness",
-    "sim",
-    "gen",
-    "release",
-    "runner",
-    "public-suites",
-    "fake-queue",
-    "free-port",
-    "floor",
-    "fuzz-checks",
+/// Crates that are synchronous and take time, randomness and I/O results as arguments.
+const CORES: &[&str] = &[
+    "events",
+    "key-lifecycle",
+    "keys",
+    "leader",
+    "lease",
+    "message",
+    "pacing",
+    "policy",
+    "queue",
+    "resource",
+    "sasl",
+    "smtp",
+    "tls-policy",
 ];
 
-/// External crates allowed in pure cores. None has its own tasks, sockets, clock or random source.
-const CORE_LIBRARIES: &[&str] = &[
-    "bytes",
-    "idna",
-    "jiff",
-    "memchr",
-    "thiserror",
-    "ulid",
-    "xxhash-rust",
-    "crc32c",
-    "sha2",
+/// Libraries that bring an async runtime or sockets with them.
+const IO_LIBRARIES: &[&str] = &[
+    "axum",
+    "hickory-resolver",
+    "hyper",
+    "mail-auth",
+    "socket2",
+    "tokio",
+    "tokio-rustls",
+    "tokio-util",
+    "tonic",
 ];
-/// The nodes' decision-making cores may also record metrics and logs.
-const DECIDING_LIBRARIES: &[&str] = &["bytes", "metrics", "rand", "tracing"];
-/// `keys` decodes keys and reads files.
-const KEYS_LIBRARIES: &[&str] = &["base64", "thiserror", "x509-parser"];
-/// `sasl` hashes passwords, which is a pure computation.
-const SASL_LIBRARIES: &[&str] = &["aws-lc-rs", "base64", "stringprep", "thiserror", "zeroize"];
-/// `token` verifies signatures, which is a pure computation.
-const TOKEN_LIBRARIES: &[&str] = &["aws-lc-rs", "base64", "serde", "serde_json", "thiserror"];
-/// `tls-policy` matches certificates, which is a pure computation.
-const TLS_POLICY_LIBRARIES: &[&str] = &[
-    "aws-lc-rs",
-    "rustls-pki-types",
-    "rustls-webpki",
-    "thiserror",
-];
-/// `mime` converts between character sets.
-const MIME_LIBRARIES: &[&str] = &["base64", "encoding_rs", "memchr"];
-/// `resource` also parses YAML, encrypts keys (a pure computation) and generates Kubernetes CRDs.
-const RESOURCE_LIBRARIES: &[&str] = &[
-    "aws-lc-rs",
-    "bytes",
-    "idna",
-    "ipnet",
-    "k8s-openapi",
-    "kube",
-    "memchr",
-    "prost",
-    "schemars",
-    "serde",
-    "serde-saphyr",
-    "serde_json",
-    "thiserror",
-];
+
+/// A workspace member.
+pub struct Package {
+    /// Relative to the repository root.
+    pub directory: String,
+    /// Normal dependencies, both workspace members and external crates.
+    dependencies: BTreeSet<String>,
+}
+
+impl Package {
+    /// Returns the index of the package's layer and its group, or `None` for a test package.
+    fn group(&self) -> Option<(usize, &'static str)> {
+        LAYERS.iter().enumerate().find_map(|(layer, groups)| {
+            let directory = Path::new(&self.directory);
+            let group = groups.iter().find(|group| directory.starts_with(group))?;
+            Some((layer, *group))
+        })
+    }
+
+    fn may_use(&self, other: &Package) -> bool {
+        match (self.group(), other.group()) {
+            (Some(own), Some(other)) => other.0 < own.0 || other == own,
+            (Some(_), None) => false,
+            (None, _) => self.directory.starts_with("tests"),
+        }
+    }
+}
+
+/// Returns the workspace members by name.
+pub fn packages() -> BTreeMap<String, Package> {
+    let output = Command::new(env!("CARGO"))
+        .args(["metadata", "--format-version=1", "--no-deps", "--offline"])
+        .current_dir(root())
+        .output()
+        .expect("cargo runs");
+    assert!(output.status.success(), "{output:?}");
+    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).expect("valid JSON");
+    let text = |value: &serde_json::Value| value.as_str().expect("a string").to_owned();
+    let workspace = format!("{}/", text(&metadata["workspace_root"]));
+    let members = metadata["packages"].as_array().expect("a list of packages");
+    let package = |member: &serde_json::Value| {
+        let manifest = text(&member["manifest_path"]).replacen(&workspace, "", 1);
+        let dependencies = member["dependencies"].as_array().into_iter().flatten();
+        let package = Package {
+            directory: manifest.trim_end_matches("/Cargo.toml").to_owned(),
+            dependencies: dependencies
+                .filter(|dependency| dependency["kind"].is_null())
+                .map(|dependency| text(&dependency["name"]))
+                .collect(),
+        };
+        (text(&member["name"]), package)
+    };
+    members.iter().map(package).collect()
+}
+
+/// Returns the direct dependencies of the workspace member `name` and of all members that it uses.
+fn all_dependencies(name: &str) -> BTreeSet<String> {
+    let packages = packages();
+    assert!(packages.contains_key(name), "no package is named {name}");
+    let graph: imports::Graph<'_> = packages
+        .iter()
+        .map(|(name, package)| {
+            let dependencies = package.dependencies.iter().map(String::as_str);
+            (name.as_str(), dependencies.collect())
+        })
+        .collect();
+    let reachable = imports::reachable(&graph, name);
+    reachable.into_iter().map(str::to_owned).collect()
+}
+
+#[test]
+fn crates_use_only_their_own_group_and_lower_layers() {
+    let packages = packages();
+    let mut violations = Vec::new();
+    for (name, package) in &packages {
+        for dependency in &package.dependencies {
+            if let Some(other) = packages.get(dependency)
+                && !package.may_use(other)
+            {
+                violations.push(format!("{name} may not use {dependency}"));
+            }
+        }
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+}
+
+#[test]
+fn upward_and_sideways_dependencies_are_rejected() {
+    let may_use = |from: &str, to: &str| {
+        let [from, to] = [from, to].map(|directory| Package {
+            directory: directory.to_owned(),
+            dependencies: BTreeSet::new(),
+        });
+        from.may_use(&to)
+    };
+    assert!(may_use("crates/accept/edge", "crates/accept/policy"));
+    assert!(may_use("crates/accept/edge", "crates/mail/smtp"));
+    assert!(!may_use("crates/mail/smtp", "crates/cluster/events"));
+    assert!(!may_use("crates/accept/edge", "crates/queue/state"));
+    assert!(!may_use("crates/accept/edge", "tests/harness"));
+    assert!(!may_use("crates/ungrouped", "crates/base/util"));
+}
+
+#[test]
+fn cores_depend_on_no_io_library() {
+    for core in CORES {
+        let dependencies = all_dependencies(core);
+        for &library in IO_LIBRARIES {
+            assert!(!dependencies.contains(library), "{core} pulls in {library}");
+        }
+    }
+}
+
+#[test]
+fn cores_disallow_clock_access() {
+    let packages = packages();
+    for &core in CORES {
+        let path = root().join(&packages[core].directory).join(".clippy.toml");
+        let text = fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
+        for name in ["std::time::Instant::now", "std::time::SystemTime::now"] {
+            assert!(text.contains(name), "{} misses {name}", path.display());
+        }
+    }
+}
+
+#[test]
+fn webhook_and_doctor_do_not_depend_on_delivery() {
+    for name in ["webhook", "doctor"] {
+        assert!(!all_dependencies(name).contains("delivery"), "{name}");
+    }
+}
+
+#[test]
+fn architecture_names_every_shipped_crate() {
+    let page = fs::read_to_string(root().join("ARCHITECTURE.md")).expect("ARCHITECTURE.md");
+    for package in packages().values().filter(|p| p.group().is_some()) {
+        let name = package.directory.rsplit('/').next().expect("a name");
+        let named = page.contains(&format!("`{name}`")) || page.contains(&format!("`{name}/`"));
+        assert!(named, "ARCHITECTURE.md does not name {}", package.directory);
+    }
+}

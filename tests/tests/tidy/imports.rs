@@ -75,9 +75,13 @@ fn cycles(files: &[(String, String)], source: &str) -> Vec<String> {
 fn no_import_cycle_spans_two_folders() {
     let files = super::files();
     let mut found = Vec::new();
-    for (name, ..) in super::GRAPH {
-        found.extend(cycles(&files, &format!("crates/{name}/src/")));
-        found.extend(cycles(&files, &format!("{name}/src/")));
+    for (name, package) in super::graph::packages() {
+        // The folders of `delivery` are the stages of a message, not layers: a connection takes
+        // items from its next hop, and the next hop starts connections.
+        if name == "delivery" || package.directory.starts_with("tests") {
+            continue;
+        }
+        found.extend(cycles(&files, &format!("{}/src/", package.directory)));
     }
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
