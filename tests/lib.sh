@@ -3,26 +3,26 @@
 
 checkout=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
 
-# Servers are installed where only root's PATH leads.
+# Servers are installed in directories that are normally only on root's PATH.
 export PATH="$PATH:/usr/sbin:/sbin:/usr/local/go/bin"
 
 # Every script builds this one configuration, so nothing is compiled twice. It is linked statically
-# like the release files, and the test cluster's image has the very programs that were tested.
+# like the release files, so the test cluster's image can contain the tested binaries.
 export CARGO_BUILD_TARGET
 CARGO_BUILD_TARGET=$(uname -m)-unknown-linux-gnu
 export "CARGO_TARGET_$(uname -m | tr '[:lower:]' '[:upper:]')_UNKNOWN_LINUX_GNU_RUSTFLAGS=-C target-feature=+crt-static"
-# Incremental compilation slows the first build down. Set it to 1 while you edit and test in turns.
+# Incremental compilation slows down the first build. Set it to 1 for an edit-and-test loop.
 export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 
-# The directory of the programs in that configuration.
+# The directory that holds this configuration's binaries.
 programs=$(cd "$checkout" && realpath -m "${CARGO_TARGET_DIR:-target}/$CARGO_BUILD_TARGET/debug")
 
 step() { printf '\n== %s\n' "$*"; }
 
 as_root() { if [ "$(id -u)" -eq 0 ]; then "$@"; else sudo "$@"; fi; }
 
-# install_packages PACKAGE...: installs those Debian packages that are missing, unless
-# POSTROAD_NO_INSTALL is set. Without apt-get it only names them.
+# install_packages PACKAGE...: installs any missing Debian packages, unless POSTROAD_NO_INSTALL is
+# set. Without apt-get, only lists them.
 install_packages() {
     local package missing=()
     for package in "$@"; do
@@ -40,7 +40,7 @@ install_packages() {
     "${install[@]}" >/dev/null 2>&1 || { "${apt[@]}" update >/dev/null && "${install[@]}" >/dev/null; }
 }
 
-# Runs the program of crates/tools/release from the same build as the tests.
+# Runs the crates/tools/release binary from the same build as the tests.
 release() {
     (cd "$checkout" && cargo build --quiet --locked --workspace --profile test --bin release)
     "$programs/release" "$@"

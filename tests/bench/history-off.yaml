@@ -1,4 +1,4 @@
-# For `bench compare --before-resources`: the same program without its history.
+# For `bench compare --before-resources`: disables the history, to measure its cost.
 apiVersion: postroad.dev/v1alpha1
 kind: RelayCluster
 metadata: {name: bench}

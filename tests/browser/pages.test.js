@@ -1,4 +1,5 @@
-// The inbox and the console of a real relay. The tests of a relay run in order and share its state.
+// Tests the inbox and the console against a real relay. Tests that use the same relay run in order
+// and share its state.
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { mkdirSync, writeFileSync } from "node:fs";
@@ -30,7 +31,7 @@ before(async () => {
 });
 after(() => browser.close());
 
-/** Checks the open page in every look: nothing wider than the window, no serious axe violation. */
+/** Checks for horizontal overflow and serious axe violations at each color scheme and width. */
 async function audit(name) {
   await page.evaluate(axe.source);
   const faults = [];
@@ -65,7 +66,7 @@ function text() {
   return page.getByRole("main").innerText();
 }
 
-/** Reloads until the page shows `pattern`: history is written in the background. */
+/** Reloads until the page shows `pattern`, because history is written in the background. */
 function shows(pattern) {
   return eventually(`${pattern} at ${page.url()}`, async () => {
     if (pattern.test(await text())) return true;
@@ -73,7 +74,7 @@ function shows(pattern) {
   });
 }
 
-/** A server on loopback that records the paths it is asked for. `statusFor` gets each body. */
+/** Starts a loopback server that records request paths. `statusFor` receives each body. */
 async function startRecorder(statusFor = () => 200) {
   const requests = [];
   const server = http.createServer(async (request, response) => {
@@ -222,7 +223,7 @@ describe("postroad dev", () => {
     const frame = page.frameLocator("iframe.mail");
     await frame.getByRole("button", { name: "Send" }).click();
     assert.doesNotMatch(await frame.locator("body").innerText(), /script ran/);
-    // The frame's own address is as safe without the frame.
+    // The frame's URL must be just as safe when opened directly.
     await open(`${path}/html`);
     assert.equal(connections, 0, outside.requests.join());
 
@@ -331,7 +332,7 @@ describe("postroad up", () => {
     const smtp = nodemailer.createTransport({ host: "127.0.0.1", port, ignoreTLS: true });
     const send = (to) => smtp.sendMail({ from: "orders@shop.example", to, text: "Hello" });
     await send(REFUSED);
-    // An event is set aside only while the receiver accepts others of the same shard.
+    // An event becomes a dead letter only while the receiver accepts others from the same shard.
     await eventually("the dead letter", async () => {
       await send("ann@example.org");
       await page.reload();

@@ -38,13 +38,13 @@ export async function startDev() {
   const args = ["dev", "--listen", "127.0.0.1:0", "--web-listen", "127.0.0.1:0"];
   const { output, stop } = await start(args, /^Web /);
   const port = Number(output.match(/^SMTP +127\.0\.0\.1:(\d+)/m)[1]);
-  // Nodemailer's defaults, with a login that nobody declared.
+  // Uses Nodemailer's defaults and a login that is not configured on the relay.
   const smtp = nodemailer.createTransport({ host: "127.0.0.1", port, auth: { user: "app", pass: "any" } });
   const url = output.match(/^Web +(http:\S+)\/inbox/m)[1];
   return { url, port, stop, send: (mail) => smtp.sendMail({ from: "Corner Shop <orders@shop.example>", ...mail }) };
 }
 
-/** Repeats `check` until it returns something, for at most 30 seconds. */
+/** Polls `check` until it returns a value, for at most 30 seconds. */
 export async function eventually(what, check) {
   for (const deadline = Date.now() + 30_000; Date.now() < deadline; ) {
     const result = await check();

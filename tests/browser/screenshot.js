@@ -1,4 +1,4 @@
-// Writes a picture of the inbox with sample mail to the file named by the first argument.
+// Saves a screenshot of the inbox with sample mail to the file named by the first argument.
 import { launchBrowser, sendSamples, startDev } from "./relay.js";
 
 const [dev, browser] = await Promise.all([startDev(), launchBrowser()]);

@@ -1,21 +1,24 @@
 # shellcheck shell=bash disable=SC2034
-# What the scripts of this directory share. Sourced, not run.
+# Shared by the scripts in this directory. Sourced, not run.
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 checkout=$(cd "$here/../.." && pwd)
 
-# Everything that a cluster leaves on the disk is below this directory. It must not be a tmpfs (container images lie in it),
-# and its path must stay short: a Unix socket's may have 107 octets.
+# Holds all of a cluster's files. It must not be a tmpfs, because it stores container images. Keep
+# the path short: a Unix socket path is limited to 107 bytes.
 dir=${POSTROAD_CLUSTER_DIR:-/var/tmp/postroad-cluster}
-# What stays between clusters: programs that were built or fetched.
+# Built and downloaded binaries, kept between clusters.
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/postroad/cluster
-# Names on this machine. The node's network namespace holds the whole control plane; a second one is the world outside.
+# Network namespaces. The node's contains the whole control plane. The other acts as a host outside
+# the cluster.
 node_ns=postroad-node
 world_ns=postroad-world
-# Nodes that `machine` may add: with the first one, enough for a copy of the mail on each of three.
+# How many nodes `machine` may add. With the first node, this allows three replicas on separate
+# nodes.
 workers_max=2
 
-# The node, the world's machine on the same wire, and this machine, which reaches the cluster as its user would.
+# Addresses of the node, the external host on the same link, and this machine, which accesses the
+# cluster as a user would.
 node_ip=172.30.0.1
 world_ip=172.30.0.9
 host_ip=172.30.255.1
@@ -37,23 +40,24 @@ ip6_of() { echo "fd30::$(($1 + 1))"; }
 pods_of() { echo "10.244.$1.0/24"; }
 pods6_of() { echo "fd30:244:1:$(($1 + 1))::/64"; }
 
-# by_family IPV4 IPV6: both with a comma between them, or only the second in an IPv6-only cluster.
+# by_family IPV4 IPV6: prints both, comma-separated, or only IPV6 in an IPv6-only cluster.
 by_family() { if [ -e "$dir/ipv6-only" ]; then echo "$2"; else echo "$1,$2"; fi; }
-# Where pods reach the API server and the name server.
+# The addresses at which pods reach the API server and the DNS server.
 primary_ip() { by_family "$node_ip" "$node_ip6" | cut -d, -f1; }
 
-# select_node NUMBER: the node that the functions here and in node.sh work on. Node 0 has the control plane.
+# select_node NUMBER: selects the node that the functions here and in node.sh act on. Node 0 runs
+# the control plane.
 select_node() {
     number=$1 node=local suffix='' node_dir=$dir
     [ "$1" -eq 0 ] || node=worker-$1 suffix=-$1 node_dir=$dir/worker-$1
-    # cgroups of its pods lie below this one, so that `down` can tell them from anyone else's.
+    # Parent cgroup of the node's pods, so that `down` can tell them from unrelated cgroups.
     node_cgroup=postroad-cluster$suffix
 }
 select_node 0
-# The programs of the cluster that is up.
+# The binaries of the running cluster.
 bin=$(cat "$dir/bin" 2>/dev/null) || true
 
-# Programs of servers live where only root's PATH leads.
+# Servers are installed in directories that are normally only on root's PATH.
 export PATH="$PATH:/usr/sbin:/sbin:/usr/local/go/bin"
 
 say() { printf '%s %s\n' "$(date +%H:%M:%S)" "$*" >&2; }
@@ -61,7 +65,8 @@ say() { printf '%s %s\n' "$(date +%H:%M:%S)" "$*" >&2; }
 # `ip netns exec` would mount a new /sys, which hides the cgroups from the kubelet.
 in_node() { nsenter --net="/var/run/netns/$node_ns$suffix" "$@"; }
 
-# start NAME COMMAND...: a daemon in the node's namespace. `exec` all the way, so that the pid that is kept is the daemon's own.
+# start NAME COMMAND...: starts a daemon in the node's namespace. Every step uses `exec`, so the
+# recorded PID is the daemon's own.
 start() {
     local name=$1
     shift
@@ -69,11 +74,11 @@ start() {
     echo $! >"$dir/pid/$name"
 }
 
-# runs NAME: whether that daemon runs. A pid that was given to someone else since does not count.
+# runs NAME: tests whether the daemon is running. A PID reused by another process does not count.
 runs() { [ -s "$dir/pid/$1" ] && grep -qzF "$dir" "/proc/$(cat "$dir/pid/$1")/cmdline" 2>/dev/null; }
 gone() { ! runs "$1"; }
 
-# stop NAME...: kills these daemons and waits for their end.
+# stop NAME...: kills these daemons and waits for them to exit.
 stop() {
     local name
     for name in "$@"; do
@@ -82,7 +87,7 @@ stop() {
     done
 }
 
-# wait_for WHAT SECONDS COMMAND...: until the command succeeds.
+# wait_for WHAT SECONDS COMMAND...: polls until the command succeeds.
 wait_for() {
     local what=$1 seconds=$2 end=$((SECONDS + $2))
     shift 2
@@ -98,7 +103,7 @@ kubectl() { "$bin/kubectl" --kubeconfig "$dir/admin.conf" "$@"; }
 ctr() { command ctr -a "$node_dir/containerd.sock" -n k8s.io "$@"; }
 
 start_apiserver() {
-    # Kubernetes 1.35 tells pods their zone without being asked to.
+    # From Kubernetes 1.35 on, pods get their zone label by default.
     start apiserver "$bin/kube-apiserver" --etcd-servers http://127.0.0.1:2379 \
         --advertise-address "$(primary_ip)" --secure-port 6443 --service-cluster-ip-range "$(by_family "$services" "$services6")" \
         --authorization-mode Node,RBAC --enable-admission-plugins NodeRestriction --allow-privileged=true \

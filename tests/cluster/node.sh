@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# Starts and stops the Kubernetes node that `select_node` chose. Sourced by `up`, `down` and `machine`.
+# Starts and stops the Kubernetes node chosen by `select_node`. Sourced by `up`, `down` and
+# `machine`.
 # shellcheck source=tests/cluster/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
@@ -14,7 +15,7 @@ certificate() {
         )
 } 2>/dev/null
 
-# kubeconfig NAME: how the owner of certificate NAME speaks to the API server.
+# kubeconfig NAME: creates a kubeconfig that authenticates with certificate NAME.
 kubeconfig() {
     cat >"$dir/$1.conf" <<YAML
 apiVersion: v1
@@ -32,17 +33,19 @@ current-context: postroad
 YAML
 }
 
-# new_namespace NAME: without duplicate address detection, which holds each IPv6 address back for a second or two.
+# new_namespace NAME: creates a network namespace without duplicate address detection, which would
+# delay each IPv6 address by a second or two.
 new_namespace() {
     ip netns add "$1"
     nsenter --net="/var/run/netns/$1" sysctl -qw net.ipv6.conf.{all,default}.{accept_dad,disable_ipv6}=0
     ip -n "$1" link set lo up
 }
 
-# join_bridge NAMESPACE PORT IPV4 IPV6: a new namespace on the first node's bridge, with that node as its router.
+# join_bridge NAMESPACE PORT IPV4 IPV6: creates a namespace on the first node's bridge, with that
+# node as its router.
 join_bridge() {
     new_namespace "$1"
-    # A node that is added again has the MAC address that its neighbors remember.
+    # Use a fixed MAC address, so that neighbor caches stay valid when a node is added again.
     ip -n "$node_ns" link add "$2" type veth peer name eth0 address "02:00:00:00:30:0${3##*.}" netns "$1"
     ip -n "$node_ns" link set "$2" master node0 up
     ip -n "$1" addr add "$3/24" dev eth0
@@ -52,10 +55,10 @@ join_bridge() {
     ip -n "$1" route add default via "$node_ip6"
 }
 
-# Pods see each other's own addresses across nodes; everybody else sees the node's.
+# Traffic between pods keeps its source address across nodes. Other hosts see the node's address.
 pod_network() {
     in_node sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
-    # So that kube-proxy sees what pods send each other over the bridge.
+    # Lets kube-proxy see pod-to-pod traffic on the bridge.
     in_node sysctl -qw net.bridge.bridge-nf-call-{iptables,ip6tables}=1 2>/dev/null || true
     local other
     for ((other = 0; other <= workers_max; other++)); do
@@ -75,7 +78,7 @@ NFT
 }
 
 container_runtime() {
-    # Without CAP_SYS_RESOURCE nobody may lower oom_score_adj, which the kubelet asks for.
+    # The kubelet asks for a lower oom_score_adj, which requires CAP_SYS_RESOURCE.
     cat >"$node_dir/containerd.toml" <<TOML
 version = 2
 root = "$node_dir/containerd"
@@ -107,11 +110,11 @@ JSON
 }
 
 kubelet() {
-    # A cgroup of ours above the pods'. On cgroup v1 each controller has a tree of its own.
+    # Create the parent cgroup for the pods. In cgroup v1, each controller has its own hierarchy.
     local tree
     awk '$3 ~ /^cgroup2?$/ {print $2}' /proc/mounts | while read -r tree; do
         mkdir -p "$tree/$node_cgroup"
-        # Without CPUs and memory nodes of its own nothing may enter a cpuset.
+        # A cpuset accepts no processes until it has CPUs and memory nodes.
         if [ -f "$tree/$node_cgroup/cpuset.cpus" ]; then
             cat "$tree/cpuset.cpus" >"$tree/$node_cgroup/cpuset.cpus" || true
             cat "$tree/cpuset.mems" >"$tree/$node_cgroup/cpuset.mems" || true
@@ -136,7 +139,7 @@ clusterDNS: ["$(primary_ip)"]
 clusterDomain: cluster.local
 podLogsDir: $node_dir/pods
 syncFrequency: 5s
-# The disk and the memory are shared with whatever else this machine does.
+# Disk and memory are shared with everything else on this machine.
 evictionHard: {memory.available: 100Mi, nodefs.available: 1%, imagefs.available: 1%, nodefs.inodesFree: 1%}
 imageGCHighThresholdPercent: 100
 maxPods: 200
@@ -147,7 +150,7 @@ YAML
 }
 
 service_proxy() {
-    # conntrack's limits belong to the machine; they are left alone.
+    # Do not change the conntrack limits, which are global to the host.
     cat >"$node_dir/proxy.yaml" <<YAML
 apiVersion: kubeproxy.config.k8s.io/v1alpha1
 kind: KubeProxyConfiguration
@@ -159,7 +162,7 @@ YAML
     start "proxy$suffix" "$bin/kube-proxy" --config "$node_dir/proxy.yaml" --hostname-override "$node"
 }
 
-# start_node IMAGE.tar...: returns when the node takes pods.
+# start_node IMAGE.tar...: returns once the node accepts pods.
 start_node() {
     mkdir -p "$node_dir"/{cni,kubelet}
     certificate "kubelet$suffix" "/O=system:nodes/CN=system:node:$node" "IP:$(ip_of "$number"),IP:$(ip6_of "$number"),DNS:$node"
@@ -177,10 +180,11 @@ takes_pods() {
     [ "$(kubectl get "node/$node" -o 'jsonpath={.status.conditions[?(@.type=="Ready")].status}{.spec.taints}')" = True ]
 }
 
-# Ends the node's daemons and containers, and removes its mounts, cgroups and pods' namespaces. Any of them may be missing.
+# Stops the node's daemons and containers, and removes its mounts, cgroups and pod namespaces. Any
+# of them may be missing.
 stop_node() (
     set +e
-    # The kubelet goes first, or it would start containers again.
+    # Stop the kubelet first, or it would restart the containers.
     stop "kubelet$suffix" "proxy$suffix"
     find /sys/fs/cgroup -path "*/$node_cgroup/*" -name cgroup.procs -exec cat {} + 2>/dev/null | sort -un | xargs -r kill -KILL 2>/dev/null
     for ((tries = 0; tries < 20; tries++)); do
@@ -193,7 +197,7 @@ stop_node() (
     # Each container's shim has the runtime's socket among its arguments.
     grep -lzxF "$node_dir/containerd.sock" /proc/[0-9]*/cmdline 2>/dev/null | cut -d/ -f3 | xargs -r kill -KILL 2>/dev/null
 
-    # Namespaces of pods that the runtime had no time to remove have a route to the node's pod range.
+    # Find pod namespaces that the runtime left behind by their route to the node's pod CIDR.
     for name in $(ip netns list 2>/dev/null | awk '/^cni-/ {print $1}'); do
         case $(ip -n "$name" route show table all 2>/dev/null) in
             *"$(pods_of "$number")"* | *"$(pods6_of "$number")"*) ip netns del "$name" ;;

@@ -1,4 +1,4 @@
-// Sends a message with net/smtp, which knows one mechanism that the relay offers: PLAIN.
+// Sends a message with net/smtp. PLAIN is the only mechanism that both it and the relay support.
 package main
 
 import (

@@ -1,7 +1,8 @@
 <?xml version="1.0" encoding="UTF-8"?>
 <!--
-  Jakarta Mail, with the starter by which Spring Boot brings it. They are extensions of a build that builds nothing: these Maven fetches
-  by itself, while its plugin for dependencies would bring 20 MB of its own first.
+  Fetches Jakarta Mail through its Spring Boot starter. It is declared as an extension of an empty
+  build because Maven fetches extensions itself, while the dependency plugin would first download 20
+  MB of its own.
 -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>

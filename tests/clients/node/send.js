@@ -1,4 +1,4 @@
-// Sends a message with Nodemailer, which takes further certificates from the variable NODE_EXTRA_CA_CERTS.
+// Sends a message with Nodemailer. Additional CA certificates come from NODE_EXTRA_CA_CERTS.
 const nodemailer = require("nodemailer");
 
 const [host, port, security, , mechanism, user, pass, from] = process.argv.slice(2);

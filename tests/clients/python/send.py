@@ -26,6 +26,6 @@ with server:
         server.ehlo()
         server.auth("LOGIN", server.auth_login)
     else:
-        # It chooses: PLAIN comes first for it.
+        # smtplib picks the mechanism, and prefers PLAIN to LOGIN.
         server.login(user, password)
     server.send_message(message)

@@ -1,5 +1,6 @@
-// Runs cert-manager's own controllers for Certificates and for SelfSigned and CA issuers, against the cluster of $KUBECONFIG.
-// cert-manager's command is in a nested Go module that cannot be required; its controllers are in the published one.
+// Runs cert-manager's controllers for Certificates and for SelfSigned and CA issuers against the
+// cluster in $KUBECONFIG. cert-manager's own command is in a nested Go module that cannot be
+// imported, but its controllers are in the published module.
 package main
 
 import (

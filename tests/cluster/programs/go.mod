@@ -262,7 +262,8 @@ require (
 	sigs.k8s.io/yaml v1.6.0 // indirect
 )
 
-// The replace lines of k8s.io/kubernetes point into its source tree, which a module download does not have. Helm asks for newer ones.
+// The replace directives of k8s.io/kubernetes point to directories that a module download lacks.
+// Helm requires newer versions of these modules.
 replace (
 	k8s.io/api => k8s.io/api v0.36.3
 	k8s.io/apiextensions-apiserver => k8s.io/apiextensions-apiserver v0.36.3

@@ -1,4 +1,5 @@
-# Applications log in here with a password; the relay logs in to their provider with OAuth 2.0. The provider is a program of the tests:
+# Applications log in to the relay with a password, and the relay logs in to their provider with
+# OAuth 2.0. To start the mock provider that this example uses:
 #   cargo run -p tests --bin provider
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -6,7 +7,7 @@ metadata: {name: example-com}
 spec:
   domain: example.com
   outbound:
-    networks: []                    # only who logs in may send
+    networks: []                    # only authenticated clients may send
     dkim: {mode: Off}
 ---
 apiVersion: postroad.dev/v1alpha1
@@ -30,4 +31,4 @@ kind: RelayCluster
 metadata: {name: postroad}
 spec:
   access:
-    privateTokenEndpoints: true     # that of this example is on this machine
+    privateTokenEndpoints: true     # this example's token endpoint is on localhost

@@ -1,4 +1,4 @@
-# What this relay does: mail to example.com goes to one mail server, and this machine may send as @example.com.
+# Relays mail for example.com to one mail server, and lets this machine send as @example.com.
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: example-com}
@@ -12,7 +12,8 @@ spec:
     networks: [127.0.0.0/8, "::1/128"]
     dkim: {mode: Off}
 ---
-# Every mail server has a postmaster (RFC 5321, section 4.5.1), also without a domain: `RCPT TO:<Postmaster>`. This is who it is.
+# Every mail server must accept `RCPT TO:<Postmaster>` without a domain (RFC 5321, section 4.5.1).
+# This sets the address that receives such mail.
 apiVersion: postroad.dev/v1alpha1
 kind: EdgePool
 metadata: {name: edge}

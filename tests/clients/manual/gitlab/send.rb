@@ -1,4 +1,4 @@
-# What GitLab makes of its settings: those of Rails.
+# Maps GitLab's settings to Rails settings, as GitLab does.
 require "action_mailer"
 
 gitlab_rails = {}

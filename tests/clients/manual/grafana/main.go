@@ -1,4 +1,4 @@
-// What Grafana makes of its settings: a dialer of the library that it sends with.
+// Builds a dialer for Grafana's mail library from its settings, as Grafana does.
 package main
 
 import (

@@ -1,5 +1,5 @@
 <?php
-// What Laravel makes of its settings: a transport of Symfony.
+// Builds a Symfony transport from Laravel's settings, as Laravel does.
 use Symfony\Component\Mailer\Transport\Dsn;
 use Symfony\Component\Mailer\Transport\Smtp\EsmtpTransportFactory;
 use Symfony\Component\Mime\Email;

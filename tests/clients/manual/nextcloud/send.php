@@ -1,5 +1,5 @@
 <?php
-// What Nextcloud makes of its settings: a transport of Symfony.
+// Builds a Symfony transport from Nextcloud's settings, as Nextcloud does.
 use Symfony\Component\Mailer\Transport\Smtp\EsmtpTransport;
 use Symfony\Component\Mime\Email;
 

@@ -1,4 +1,5 @@
-// CoreDNS with the plugins that the test cluster's Corefile names, and no others: the whole of it has the clients of four clouds.
+// CoreDNS with only the plugins that the test cluster's Corefile uses. The full build includes
+// client libraries for four clouds.
 package main
 
 import (

@@ -1,5 +1,5 @@
-// What runs in the sandbox container of every pod of the test cluster: it holds the pod's namespaces open until it is
-// told to stop, and buries processes that lost their parent.
+// The sandbox container of every pod in the test cluster. It keeps the pod's namespaces open until
+// it is told to stop, and reaps orphaned processes.
 package main
 
 import (
