@@ -1,5 +1,6 @@
 //! Results of MX and address lookups (RFC 5321 section 5.1). No I/O.
 
+use std::collections::HashSet;
 use std::net::IpAddr;
 
 use rand::RngExt;
@@ -44,7 +45,9 @@ impl MxAnswer {
             }
         }
         hosts.sort_by(|a, b| (a.preference, &a.host).cmp(&(b.preference, &b.host)));
-        hosts.dedup_by(|later, first| later.host == first.host);
+        // A host that is listed more than once keeps its lowest preference.
+        let mut seen = HashSet::new();
+        hosts.retain(|mx| seen.insert(mx.host.clone()));
         match (hosts.is_empty(), null) {
             (false, _) => MxAnswer::Hosts(hosts),
             (true, true) => MxAnswer::Null,
@@ -122,6 +125,16 @@ mod tests {
         for (input, expected) in table {
             assert_eq!(&records(input), expected, "{input:?}");
         }
+    }
+
+    #[test]
+    fn repeated_host_keeps_only_its_lowest_preference() {
+        let answer = records(&[(30, "A.example."), (20, "b.example"), (10, "a.example")]);
+        let MxAnswer::Hosts(hosts) = answer else {
+            panic!("{answer:?}");
+        };
+        let hosts: Vec<_> = hosts.iter().map(|mx| (mx.preference, &*mx.host)).collect();
+        assert_eq!(hosts, [(10, "a.example"), (20, "b.example")]);
     }
 
     #[test]
