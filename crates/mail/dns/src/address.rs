@@ -1,27 +1,37 @@
 //! Parses name server addresses from flags and `resolv.conf`.
 
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
+use std::{fmt, fs};
+
+use crate::ParseServerError;
 
 /// Port of DNS (RFC 1035 section 4.2).
 pub(crate) const DNS_PORT: u16 = 53;
+
+/// A name server's address, displayed without the default port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct ServerAddress(pub(crate) SocketAddr);
+
+impl fmt::Display for ServerAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.port() {
+            DNS_PORT => self.0.ip().fmt(f),
+            _ => self.0.fmt(f),
+        }
+    }
+}
 
 /// Parses `192.0.2.1`, `192.0.2.1:5353`, `2001:db8::1`, `[2001:db8::1]:5353`, `fe80::1%eth0` or
 /// `localhost`. The default port is 53.
 ///
 /// # Errors
-/// Returns a message that describes the expected format.
-pub fn parse_server(text: &str) -> Result<SocketAddr, String> {
+/// Fails for any other form, and for an unknown network interface.
+pub fn parse_server(text: &str) -> Result<SocketAddr, ParseServerError> {
     let text = text.trim();
-    let wrong = || {
-        format!(
-            "`{text}` is no name server; write its IP address, and a port that is not 53 behind it: 192.0.2.1, 192.0.2.1:5353 or \
-             [2001:db8::1]:5353"
-        )
-    };
+    let invalid = || ParseServerError::Invalid(text.to_owned());
     let (host, port) = match text.strip_prefix('[') {
         Some(rest) => {
-            let (host, port) = rest.split_once(']').ok_or_else(wrong)?;
+            let (host, port) = rest.split_once(']').ok_or_else(invalid)?;
             (
                 host,
                 port.strip_prefix(':').or(port.is_empty().then_some("53")),
@@ -33,9 +43,11 @@ pub fn parse_server(text: &str) -> Result<SocketAddr, String> {
             _ => (text, Some("53")),
         },
     };
-    let port: u16 = port.and_then(|port| port.parse().ok()).ok_or_else(wrong)?;
+    let port: u16 = port
+        .and_then(|port| port.parse().ok())
+        .ok_or_else(invalid)?;
     if port == 0 {
-        return Err(wrong());
+        return Err(invalid());
     }
     let (address, scope) = match host.split_once('%') {
         Some((address, scope)) => (address, Some(scope)),
@@ -52,16 +64,17 @@ pub fn parse_server(text: &str) -> Result<SocketAddr, String> {
         (Err(_), None)
             if address.contains(|c: char| c.is_ascii_alphabetic()) && !address.contains(':') =>
         {
-            Err(format!(
-                "`{text}` is a name, and names are found by asking name servers; write the IP address of {address}"
-            ))
+            Err(ParseServerError::HostName {
+                text: text.to_owned(),
+                host: address.to_owned(),
+            })
         }
-        _ => Err(wrong()),
+        _ => Err(invalid()),
     }
 }
 
 /// Returns the index of a network interface, given its name or index.
-fn interface(scope: &str) -> Result<u32, String> {
+fn interface(scope: &str) -> Result<u32, ParseServerError> {
     if let Ok(number) = scope.parse() {
         return Ok(number);
     }
@@ -70,7 +83,7 @@ fn interface(scope: &str) -> Result<u32, String> {
         let number = is_name.then(|| fs::read_to_string(format!("/sys/class/net/{name}/ifindex")));
         number?.ok()?.trim().parse().ok()
     };
-    known(scope).ok_or_else(|| format!("this machine has no network interface `{scope}`"))
+    known(scope).ok_or_else(|| ParseServerError::UnknownInterface(scope.to_owned()))
 }
 
 #[cfg(test)]
@@ -111,7 +124,7 @@ mod tests {
             ("192.0.2.1%eth0", "no name server"),
             ("192.0.2.256", "no name server"),
         ] {
-            let error = parse_server(text).expect_err(text);
+            let error = parse_server(text).expect_err(text).to_string();
             assert!(error.contains(cause), "{text}: {error}");
         }
     }

@@ -11,6 +11,7 @@ use hickory_resolver::proto::rr::{Name, RData, RecordType};
 use tokio::task::JoinSet;
 
 use crate::address::DNS_PORT;
+use crate::error::LookupError;
 use crate::exchange::Question;
 use crate::lookup::LookupMiss;
 use crate::network::Network;
@@ -105,7 +106,7 @@ impl AuthoritativeResolver {
     async fn follow(&self, name: &Name, aliases: &mut u8) -> Vec<(String, TxtAnswer)> {
         let servers = match self.servers(name).await {
             Ok(servers) => servers,
-            Err(reason) => return vec![(name.to_string(), TxtAnswer::TempFail(reason))],
+            Err(error) => return vec![(name.to_string(), TxtAnswer::TempFail(error.to_string()))],
         };
         let mut answers = Vec::new();
         let mut targets: Vec<Name> = Vec::new();
@@ -130,7 +131,7 @@ impl AuthoritativeResolver {
 
     /// Returns the name servers of the zone that contains `name`, from the closest enclosing name
     /// with NS records.
-    async fn servers(&self, name: &Name) -> Result<Vec<Name>, String> {
+    async fn servers(&self, name: &Name) -> Result<Vec<Name>, ZoneError> {
         let mut apex = name.clone();
         while !apex.is_root() {
             match self.network.records(&apex, RecordType::NS).await {
@@ -149,13 +150,13 @@ impl AuthoritativeResolver {
                     }
                 }
                 Err(LookupMiss::Records | LookupMiss::Name) => {}
-                Err(LookupMiss::Failed(reason)) => {
-                    return Err(format!("servers of {apex}: {reason}"));
+                Err(LookupMiss::Failed(error)) => {
+                    return Err(ZoneError::Lookup(apex.to_string(), error));
                 }
             }
             apex = apex.base_name();
         }
-        Err(format!("no servers of {name} are known"))
+        Err(ZoneError::NoServers(name.to_string()))
     }
 
     /// Queries all servers concurrently.
@@ -196,7 +197,7 @@ impl AuthoritativeResolver {
                             ServerAnswer::Answer(TxtAnswer::TempFail(text)) => reason = text,
                             responses => return (host, responses),
                         },
-                        Err(text) => reason = format!("{address} {text}"),
+                        Err(error) => reason = format!("{address} {error}"),
                     }
                 }
                 (host, none(reason))
@@ -209,6 +210,15 @@ impl AuthoritativeResolver {
         responses.sort_by(|a, b| a.0.cmp(&b.0));
         responses
     }
+}
+
+/// Why the name servers of a name's zone are unknown.
+#[derive(Debug, thiserror::Error)]
+enum ZoneError {
+    #[error("servers of {0}: {1}")]
+    Lookup(String, LookupError),
+    #[error("no servers of {0} are known")]
+    NoServers(String),
 }
 
 /// One authoritative server's response.

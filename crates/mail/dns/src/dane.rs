@@ -98,8 +98,9 @@ impl Resolver {
     /// Looks up the TLSA records for a TCP port of `host`, which may be an alias.
     pub async fn host_tlsa(&self, host: &str, port: u16) -> HostTlsa {
         let bases = match self.tlsa_bases(host).await {
-            Ok(bases) => bases,
-            Err(reason) => return HostTlsa::TempFail(reason),
+            Answer::Found(bases) => bases,
+            Answer::NoRecords | Answer::NoDomain => return HostTlsa::Insecure,
+            Answer::TempFail(reason) => return HostTlsa::TempFail(reason),
         };
         let mut none = HostTlsa::Insecure;
         // RFC 7672 section 2.2.3: the first base with secure records counts. An alias of the TLSA
@@ -118,13 +119,13 @@ impl Resolver {
 
     /// Returns the candidate TLSA base domains (RFC 7672 section 2.2.2). Unsigned zones are
     /// skipped, because their servers often fail on TLSA queries.
-    async fn tlsa_bases(&self, host: &str) -> Result<Vec<String>, String> {
+    async fn tlsa_bases(&self, host: &str) -> Answer<String> {
         let own = host.trim_end_matches('.').to_ascii_lowercase();
         let addresses = self.validated_addresses(host).await;
         if let AddressAnswer::TempFail(reason) = addresses.answer {
-            return Err(reason);
+            return Answer::TempFail(reason);
         }
-        Ok(match (addresses.expanded, addresses.secure) {
+        Answer::from_records(match (addresses.expanded, addresses.secure) {
             (None, true) => vec![own],
             (None, false) => Vec::new(),
             (Some(expanded), true) => vec![expanded, own],
@@ -132,7 +133,7 @@ impl Resolver {
             (Some(_), false) => {
                 let alias = self.records(host, Type::Cname, Dnssec::Asked).await;
                 match (alias.answer, alias.secure) {
-                    (Answer::TempFail(reason), _) => return Err(reason),
+                    (Answer::TempFail(reason), _) => return Answer::TempFail(reason),
                     (_, true) => vec![own],
                     (_, false) => Vec::new(),
                 }

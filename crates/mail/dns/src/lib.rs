@@ -12,12 +12,16 @@
 //! [`AuthoritativeResolver`] queries a zone's authoritative servers directly, to check that a
 //! record is published everywhere.
 //!
+//! hickory provides the UDP and TCP clients, the routing cache and the parsers for `resolv.conf`
+//! and the hosts file. Each module that does more itself says what hickory lacks.
+//!
 //! The main types are [`Resolver`], [`MxAnswer`] and, in tests, [`Scripted`].
 
 mod address;
 mod answer;
 mod authority;
 mod dane;
+mod error;
 mod exchange;
 mod lookup;
 mod name;
@@ -27,6 +31,7 @@ mod records;
 mod resolv_conf;
 mod scripted;
 mod servers;
+mod socket;
 mod system;
 
 use std::net::{IpAddr, SocketAddr};
@@ -39,19 +44,12 @@ pub use address::parse_server;
 pub use answer::{AddressAnswer, MxAnswer, MxHost, interleave, order_by_preference};
 pub use authority::{AuthoritativeResolver, TxtAnswer};
 pub use dane::HostTlsa;
+pub use error::{Error, ParseServerError, ResolveHostError};
 pub use network::{
     CACHE_ENTRIES_MAX, NEGATIVE_TTL_MAX, NEGATIVE_TTL_MIN, POSITIVE_TTL_MAX, POSITIVE_TTL_MIN,
 };
 pub use records::{Answer, Tlsa, Validated, reversed};
 pub use scripted::Scripted;
-
-/// Error from creating a resolver. Lookup failures are variants of the answer types instead.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// An empty list of name servers.
-    #[error("no name server is given; write the IP address of one")]
-    NoServer,
-}
 
 /// A caching DNS resolver. Cheap to clone; all clones share one cache.
 #[derive(Clone, Debug)]
@@ -123,11 +121,10 @@ impl Resolver {
         };
         let system = current_network(network).system();
         let local = network::Network::from_system(system.clone(), true);
-        let new = match servers.is_empty() {
-            true => local,
-            false => {
-                network::Network::with_name_servers(system, servers, true, Some(Arc::new(local)))
-            }
+        let new = if servers.is_empty() {
+            local
+        } else {
+            network::Network::with_name_servers(system, servers, true, Some(Arc::new(local)))
         };
         *network.write() = Arc::new(new);
     }
@@ -162,17 +159,20 @@ impl Resolver {
     /// alternate between IPv4 and IPv6.
     ///
     /// # Errors
-    /// Returns a message that lists the names tried and their results.
-    pub async fn resolve_configured_host(&self, host: &str) -> Result<Vec<IpAddr>, String> {
+    /// Fails if no address is found. The error lists the names tried and their results.
+    pub async fn resolve_configured_host(
+        &self,
+        host: &str,
+    ) -> Result<Vec<IpAddr>, ResolveHostError> {
         match &self.source {
             Source::Network(network) => {
                 current_network(network).resolve_configured_host(host).await
             }
             Source::Scripted(script) => match script.addresses(host) {
                 AddressAnswer::Found(found) => Ok(found),
-                AddressAnswer::TempFail(reason) => Err(reason),
+                AddressAnswer::TempFail(reason) => Err(ResolveHostError::ScriptedFailure(reason)),
                 AddressAnswer::NoAddress | AddressAnswer::NoDomain => {
-                    Err(format!("no address of the declared server {host}"))
+                    Err(ResolveHostError::NotScripted(host.to_owned()))
                 }
             },
         }

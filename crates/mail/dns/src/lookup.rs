@@ -1,4 +1,8 @@
 //! Cached lookups of fully qualified names, with CNAME following and dual-stack addresses.
+//!
+//! Responses are cached in hickory's `ResponseCache`. CNAMEs are followed here, because hickory's
+//! `Resolver` reports a CNAME loop as "no records", which would bounce mail instead of deferring
+//! it.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,10 +13,11 @@ use hickory_resolver::ResponseCache;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::op::{DnsResponse, Message, Query, ResponseCode};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
+use crate::error::LookupError;
 use crate::records::Dnssec;
-use crate::servers::{Failure, FailureKind, Servers};
+use crate::servers::Servers;
 use crate::{interleave, name, published};
 
 /// Maximum length of a CNAME chain.
@@ -33,7 +38,7 @@ pub(crate) enum LookupMiss {
     /// The name does not exist.
     Name,
     /// The lookup failed.
-    Failed(Failure),
+    Failed(LookupError),
 }
 
 /// A set of name servers with their response caches.
@@ -43,7 +48,7 @@ pub(crate) struct Lookup {
     cache: Option<ResponseCache>,
     pub(crate) published: published::Cache,
     /// Names whose AAAA queries go unanswered, with the end of their backoff.
-    without_ipv6: Mutex<HashMap<Name, Instant>>,
+    ipv6_backoffs: Mutex<HashMap<Name, Instant>>,
 }
 
 /// What a response contains for the queried name.
@@ -60,7 +65,7 @@ impl Lookup {
             servers,
             cache,
             published: published::Cache::default(),
-            without_ipv6: Mutex::default(),
+            ipv6_backoffs: Mutex::default(),
         }
     }
 
@@ -78,8 +83,8 @@ impl Lookup {
                 ResponseContent::Nothing(missing) => return Err(missing),
             }
         }
-        let text = format!("{name} is an alias in a circle, or of more than {ALIASES_MAX} others");
-        Err(LookupMiss::Failed(Failure::new(FailureKind::Refused, text)))
+        let name = Some(name.to_string());
+        Err(LookupMiss::Failed(LookupError::AliasLoop { name }))
     }
 
     async fn answer(&self, query: &Query) -> Result<Message, LookupMiss> {
@@ -91,9 +96,7 @@ impl Lookup {
             Some(known) => known,
             None => {
                 let answer = self.servers.ask(query, Dnssec::Ignored).await;
-                let mut answer = answer.map_err(LookupMiss::Failed)?;
-                // The cache needs the question section, which a server may omit.
-                answer.queries = vec![query.clone()];
+                let answer = answer.map_err(LookupMiss::Failed)?;
                 let answer = DnsResponse::from_message(answer).map_err(NetError::from);
                 let answer =
                     answer.and_then(|answer| Ok(DnsError::from_response(answer)?.into_message()));
@@ -125,17 +128,15 @@ impl Lookup {
             None if v4.is_ok() => Err(LookupMiss::Records),
             None => self.ipv6(&name).await,
             Some(mut task) => {
-                let limit = match v4.is_ok() {
-                    true => IPV6_EXTRA_WAIT,
-                    // The query has its own timeout.
-                    false => Duration::MAX,
+                // Without IPv4 addresses, wait for the AAAA query's own timeout.
+                let limit = if v4.is_ok() {
+                    IPV6_EXTRA_WAIT
+                } else {
+                    Duration::MAX
                 };
                 match tokio::time::timeout(limit, &mut task).await {
                     Ok(Ok(found)) => found,
-                    Ok(Err(_)) => Err(LookupMiss::Failed(Failure::new(
-                        FailureKind::Refused,
-                        "the lookup broke off",
-                    ))),
+                    Ok(Err(_)) => Err(LookupMiss::Failed(LookupError::Aborted)),
                     Err(_) => {
                         self.start_ipv6_backoff(&name);
                         Err(LookupMiss::Records)
@@ -161,30 +162,26 @@ impl Lookup {
         match &found {
             Err(LookupMiss::Failed(_)) => self.start_ipv6_backoff(name),
             _ => {
-                self.ipv6_backoffs().remove(name);
+                self.ipv6_backoffs.lock().remove(name);
             }
         }
         found
     }
 
-    fn ipv6_backoffs(&self) -> MutexGuard<'_, HashMap<Name, Instant>> {
-        // Poisoning is harmless: a panic cannot leave the map inconsistent.
-        self.without_ipv6.lock()
-    }
-
     fn is_in_ipv6_backoff(&self, name: &Name) -> bool {
-        self.ipv6_backoffs()
+        self.ipv6_backoffs
+            .lock()
             .get(name)
             .is_some_and(|until| *until > Instant::now())
     }
 
     fn start_ipv6_backoff(&self, name: &Name) {
-        let (mut resting, now) = (self.ipv6_backoffs(), Instant::now());
-        if resting.len() >= IPV6_BACKOFF_NAMES_MAX {
-            resting.retain(|_, until| *until > now);
+        let (mut backoffs, now) = (self.ipv6_backoffs.lock(), Instant::now());
+        if backoffs.len() >= IPV6_BACKOFF_NAMES_MAX {
+            backoffs.retain(|_, until| *until > now);
         }
-        if resting.len() < IPV6_BACKOFF_NAMES_MAX {
-            resting.insert(name.clone(), now + IPV6_BACKOFF);
+        if backoffs.len() < IPV6_BACKOFF_NAMES_MAX {
+            backoffs.insert(name.clone(), now + IPV6_BACKOFF);
         }
     }
 }
@@ -192,14 +189,18 @@ impl Lookup {
 /// Classifies an error. Only NXDOMAIN or an empty NOERROR response proves absence; anything else is
 /// a failed lookup.
 fn missing(error: &NetError) -> LookupMiss {
-    let failure = |text: String| LookupMiss::Failed(Failure::new(FailureKind::Refused, text));
     match error {
-        NetError::Dns(DnsError::NoRecordsFound(none)) => match none.response_code {
-            ResponseCode::NXDomain => LookupMiss::Name,
-            ResponseCode::NoError => LookupMiss::Records,
-            other => failure(format!("the name server answers \"{other}\"")),
-        },
-        other => failure(other.to_string()),
+        NetError::Dns(DnsError::NoRecordsFound(none))
+            if none.response_code == ResponseCode::NXDomain =>
+        {
+            LookupMiss::Name
+        }
+        NetError::Dns(DnsError::NoRecordsFound(none))
+            if none.response_code == ResponseCode::NoError =>
+        {
+            LookupMiss::Records
+        }
+        other => LookupMiss::Failed(LookupError::Uncacheable(other.to_string())),
     }
 }
 
@@ -254,12 +255,7 @@ mod tests {
     #[test]
     fn one_family_is_enough_and_a_failure_outweighs_absence() {
         let ip: IpAddr = "192.0.2.1".parse().expect("an address");
-        let broken = || {
-            Err(LookupMiss::Failed(Failure::new(
-                FailureKind::Silent,
-                "silence",
-            )))
-        };
+        let broken = || Err(LookupMiss::Failed(LookupError::Aborted));
         assert_eq!(merge_families(Ok(vec![ip]), broken()), Ok(vec![ip]));
         assert_eq!(merge_families(broken(), Ok(vec![ip])), Ok(vec![ip]));
         assert_eq!(merge_families(Err(LookupMiss::Records), broken()), broken());

@@ -10,8 +10,9 @@ use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 use hickory_resolver::{ResponseCache, TtlConfig};
 use parking_lot::RwLock;
 
+use crate::error::{LookupError, ResolveHostError};
 use crate::lookup::{Lookup, LookupMiss};
-use crate::servers::{ATTEMPTS, FailureKind, Servers, TIMEOUT};
+use crate::servers::{ATTEMPTS, Servers, TIMEOUT};
 use crate::system::{Settings, SystemSettings};
 use crate::{AddressAnswer, MxAnswer, TxtAnswer, name};
 
@@ -131,13 +132,17 @@ impl Network {
     }
 
     /// Resolves a configured host like the system resolver: through the hosts file, the search list
-    /// and the name itself. The error lists the names tried.
-    pub(crate) async fn resolve_configured_host(&self, host: &str) -> Result<Vec<IpAddr>, String> {
+    /// and the name itself. hickory's search is not used, because it sends all candidates to the
+    /// same servers.
+    pub(crate) async fn resolve_configured_host(
+        &self,
+        host: &str,
+    ) -> Result<Vec<IpAddr>, ResolveHostError> {
         let settings = self.system.settings();
         if let Some(known) = settings.hosts.addresses(host) {
             return Ok(known);
         }
-        let (mut unknown, mut failed) = (Vec::new(), Vec::new());
+        let (mut tried, mut failures) = (Vec::new(), Vec::new());
         for candidate in settings.conf.candidates(host) {
             // Search domains come from the system, so use its name servers for them.
             let networks = match (&self.local, candidate.searched) {
@@ -151,12 +156,12 @@ impl Network {
                 match lookup.addresses(&candidate.name).await {
                     Ok(found) => return Ok(found),
                     Err(LookupMiss::Failed(failure)) => {
-                        silent = failure.kind == FailureKind::Silent;
-                        failed.push(format!("{}: {failure}", candidate.name));
+                        silent = matches!(failure, LookupError::Unreachable(_));
+                        failures.push((candidate.name.clone(), failure.to_string()));
                     }
                     Err(LookupMiss::Records | LookupMiss::Name) => {
                         silent = false;
-                        unknown.push(format!("{} ({})", candidate.name, lookup.servers));
+                        tried.push((candidate.name.clone(), lookup.servers.to_string()));
                     }
                 }
             }
@@ -166,14 +171,12 @@ impl Network {
                 break;
             }
         }
-        let declared = format!("no address of the declared server {host}");
-        Err(match failed.is_empty() {
-            true => format!(
-                "{declared}: nobody knows {}; correct its name, or add it to the DNS",
-                unknown.join(", ")
-            ),
-            false => format!("{declared}: {}", failed.join(", ")),
-        })
+        let host = host.to_owned();
+        if failures.is_empty() {
+            Err(ResolveHostError::NotFound { host, tried })
+        } else {
+            Err(ResolveHostError::LookupFailed { host, failures })
+        }
     }
 
     pub(crate) async fn txt(&self, name: &str) -> TxtAnswer {

@@ -1,16 +1,17 @@
 //! Lookups of a single record type, with a separate cache.
 //!
 //! Untrusted senders choose these names and the size of the answers, so the cache is bounded in
-//! bytes and never evicts routing data. It also keeps the AD bit of negative answers, which the
-//! library's cache drops.
+//! bytes and never evicts routing data. hickory's `ResponseCache` cannot serve here: it counts
+//! entries instead of bytes, and drops the AD bit of negative answers.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use hickory_resolver::proto::op::{Message, Query};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
+use crate::error::LookupError;
 use crate::lookup::{ALIASES_MAX, Lookup, LookupMiss, ResponseContent, interpret_response};
 use crate::network::{NEGATIVE_TTL_MAX, NEGATIVE_TTL_MIN, POSITIVE_TTL_MAX, POSITIVE_TTL_MIN};
 use crate::records::{Dnssec, RecordValue, Type};
@@ -35,19 +36,14 @@ struct Generations {
 }
 
 impl Cache {
-    fn lock(&self) -> MutexGuard<'_, Generations> {
-        // Poisoning is harmless: a panic cannot leave the maps inconsistent.
-        self.0.lock()
-    }
-
     fn get(&self, key: &Key, now: Instant) -> Option<Resolved> {
-        let all = self.lock();
+        let all = self.0.lock();
         let (until, resolved) = all.young.get(key).or_else(|| all.old.get(key))?;
         (now < *until).then(|| resolved.clone())
     }
 
     fn insert(&self, key: Key, resolved: Resolved, until: Instant) {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         if all.young_bytes >= GENERATION_BYTES_MAX {
             all.old = std::mem::take(&mut all.young);
             all.young_bytes = 0;
@@ -63,7 +59,7 @@ impl Cache {
 /// Estimates the memory used by an entry in a half-full map.
 fn bytes(resolved: &Resolved) -> usize {
     let of_record = |data: &RecordValue| match data {
-        RecordValue::Text(octets) | RecordValue::Tlsa(Tlsa { data: octets, .. }) => octets.len(),
+        RecordValue::Text(bytes) | RecordValue::Tlsa(Tlsa { data: bytes, .. }) => bytes.len(),
         RecordValue::Name(name) | RecordValue::Mx(MxHost { host: name, .. }) => name.len(),
         RecordValue::Address(_) => 0,
     };
@@ -108,13 +104,12 @@ impl Lookup {
         name: &Name,
         kind: RecordType,
         dnssec: Dnssec,
-    ) -> Result<(Resolved, Duration), String> {
+    ) -> Result<(Resolved, Duration), LookupError> {
         let mut query = Query::query(name.clone(), kind);
         let mut secure = dnssec == Dnssec::Asked;
         let mut ttl = POSITIVE_TTL_MAX;
         for _ in 0..ALIASES_MAX {
-            let message = self.servers.ask(&query, dnssec).await;
-            let message = message.map_err(|reason| reason.to_string())?;
+            let message = self.servers.ask(&query, dnssec).await?;
             secure &= message.metadata.authentic_data;
             let lives = message.answers.iter().map(|record| seconds(record.ttl));
             ttl = lives.fold(ttl, Duration::min).max(POSITIVE_TTL_MIN);
@@ -132,7 +127,7 @@ impl Lookup {
                     match missing {
                         LookupMiss::Records => Answer::NoRecords,
                         LookupMiss::Name => Answer::NoDomain,
-                        LookupMiss::Failed(reason) => return Err(reason.to_string()),
+                        LookupMiss::Failed(reason) => return Err(reason),
                     }
                 }
             };
@@ -143,9 +138,7 @@ impl Lookup {
             };
             return Ok((resolved, ttl));
         }
-        Err(format!(
-            "it is an alias in a circle, or of more than {ALIASES_MAX} others"
-        ))
+        Err(LookupError::AliasLoop { name: None })
     }
 }
 

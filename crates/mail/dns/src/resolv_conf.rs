@@ -1,12 +1,16 @@
-//! Parses `/etc/resolv.conf` and `/etc/hosts` like the system resolver. No I/O.
+//! Parses `/etc/resolv.conf` and `/etc/hosts` with hickory's parsers. No I/O.
+//!
+//! `resolv.conf` goes to hickory's `resolv-conf` crate directly. The wrapper in `hickory-resolver`
+//! is not compiled on macOS, and rejects a file without name servers.
 
-use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use crate::address::parse_server;
+use hickory_resolver::proto::op::Query;
+use hickory_resolver::proto::rr::RecordType;
+
 use crate::servers::{ATTEMPTS, TIMEOUT};
-use crate::{interleave, name};
+use crate::{ParseServerError, interleave, name, parse_server};
 
 /// Bounds of the system's own resolver for `ndots`, `timeout` (seconds) and `attempts`.
 const NDOTS_MAX: usize = 15;
@@ -39,131 +43,107 @@ pub(crate) struct Candidate {
 
 impl ResolvConf {
     /// Parses the file's text. `hostname` is this machine's host name, whose domain is the default
-    /// search domain. Also returns an error message for each unusable line.
-    pub(crate) fn parse(text: &str, hostname: &str) -> (ResolvConf, Vec<String>) {
-        let mut errors = Vec::new();
-        let mut conf = ResolvConf {
-            servers: Vec::new(),
-            search: hostname
-                .split_once('.')
-                .map(|(_, domain)| normalize_domain(domain))
-                .into_iter()
-                .collect(),
-            ndots: 1,
-            timeout: TIMEOUT,
-            attempts: ATTEMPTS,
-        };
-        for line in lines(text) {
-            let line = line.split([';', '#']).next().unwrap_or_default();
-            let words = line.split(|c: char| c.is_whitespace() || c == ',');
-            let mut words = words.filter(|word| !word.is_empty());
-            match words
-                .next()
-                .unwrap_or_default()
-                .to_ascii_lowercase()
-                .as_str()
-            {
-                "nameserver" => match parse_server(words.next().unwrap_or_default()) {
-                    Ok(server) => conf.servers.push(server),
-                    Err(text) => errors.push(text),
-                },
-                // The last `search` or `domain` line wins.
-                "search" | "domain" => {
-                    conf.search = words
-                        .map(normalize_domain)
-                        .filter(|domain| !domain.is_empty())
-                        .collect();
-                }
-                "options" => words.for_each(|option| conf.option(option)),
-                _ => {}
-            }
-        }
-        (conf, errors)
-    }
+    /// search domain. Also returns an error for each unusable `nameserver` line.
+    pub(crate) fn parse(text: &str, hostname: &str) -> (ResolvConf, Vec<ParseServerError>) {
+        // The parser takes neither upper case nor commas, which hand-written files contain.
+        let text = normalize_lines(text).replace(',', " ");
+        let domain = hostname.split_once('.').map_or("", |(_, domain)| domain);
+        // Later lines override these defaults.
+        let (timeout, lowercase) = (TIMEOUT.as_secs(), text.to_ascii_lowercase());
+        let input =
+            format!("search {domain}\noptions timeout:{timeout} attempts:{ATTEMPTS}\n{lowercase}");
+        // Like the system resolver, ignore unknown directives and options.
+        let (parsed, _) = resolv_conf::Config::parse_with_errors(input.as_bytes());
 
-    fn option(&mut self, option: &str) {
-        let Some((name, value)) = option.split_once(':') else {
-            return;
-        };
-        let Ok(value) = value.parse::<u64>() else {
-            return;
-        };
-        match name {
-            "ndots" => self.ndots = usize::try_from(value).unwrap_or(NDOTS_MAX).min(NDOTS_MAX),
-            "timeout" => self.timeout = Duration::from_secs(value.clamp(1, TIMEOUT_MAX)),
-            "attempts" => {
-                self.attempts = u32::try_from(value)
-                    .unwrap_or(ATTEMPTS_MAX)
-                    .clamp(1, ATTEMPTS_MAX)
+        // The parser does not accept ports, so `nameserver` lines are read here.
+        let (mut servers, mut errors) = (Vec::new(), Vec::new());
+        for line in text.lines() {
+            let line = line.split([';', '#']).next().unwrap_or_default();
+            let mut words = line.split_whitespace();
+            if words
+                .next()
+                .is_some_and(|word| word.eq_ignore_ascii_case("nameserver"))
+            {
+                match parse_server(words.next().unwrap_or_default()) {
+                    Ok(server) => servers.push(server),
+                    Err(error) => errors.push(error),
+                }
             }
-            _ => {}
         }
+        let conf = ResolvConf {
+            servers,
+            search: parsed
+                .get_last_search_or_domain()
+                .map(|domain| domain.trim_matches('.').to_ascii_lowercase())
+                .filter(|domain| !domain.is_empty())
+                .collect(),
+            ndots: NDOTS_MAX.min(parsed.ndots as usize),
+            timeout: Duration::from_secs(u64::from(parsed.timeout).clamp(1, TIMEOUT_MAX)),
+            attempts: parsed.attempts.clamp(1, ATTEMPTS_MAX),
+        };
+        (conf, errors)
     }
 
     /// Returns the names to try for `host`, in order. A trailing dot disables the search list.
     pub(crate) fn candidates(&self, host: &str) -> Vec<Candidate> {
         let bare = host.strip_suffix('.').unwrap_or(host);
-        let as_it_stands = Candidate {
+        let absolute = Candidate {
             name: bare.to_owned(),
             searched: false,
         };
         if bare != host || name::is_localhost(host) {
-            return vec![as_it_stands];
+            return vec![absolute];
         }
         let searched = self.search.iter().map(|domain| Candidate {
             name: format!("{bare}.{domain}"),
             searched: true,
         });
         let mut all: Vec<Candidate> = searched.collect();
-        let place = match bare.matches('.').count() >= self.ndots {
-            true => 0,
-            false => all.len(),
-        };
-        all.insert(place, as_it_stands);
+        if bare.matches('.').count() >= self.ndots {
+            all.insert(0, absolute);
+        } else {
+            all.push(absolute);
+        }
         all
     }
 }
 
-fn normalize_domain(domain: &str) -> String {
-    domain.trim_matches('.').to_ascii_lowercase()
-}
-
-/// Names of a hosts file, lower case, and their addresses.
-#[derive(Debug, Default)]
-pub(crate) struct Hosts(HashMap<String, Vec<IpAddr>>);
+/// The entries of a hosts file.
+#[derive(Debug)]
+pub(crate) struct Hosts(hickory_resolver::Hosts);
 
 impl Hosts {
     /// Parses a hosts file, ignoring lines without an address.
     pub(crate) fn parse(text: &str) -> Hosts {
-        let mut names: HashMap<String, Vec<IpAddr>> = HashMap::new();
-        for line in lines(text) {
-            let line = line.split('#').next().unwrap_or_default();
-            let mut words = line.split_whitespace();
-            let Ok(address) = words.next().unwrap_or_default().parse::<IpAddr>() else {
-                continue;
-            };
-            let address = address.to_canonical();
-            for name in words {
-                let known = names.entry(normalize_domain(name)).or_default();
-                if !known.contains(&address) {
-                    known.push(address);
+        let mut hosts = hickory_resolver::Hosts::default();
+        hosts
+            .read_hosts_conf(normalize_lines(text).as_bytes())
+            .expect("reading UTF-8 from memory cannot fail");
+        Hosts(hosts)
+    }
+
+    /// Returns the distinct addresses of `host`, alternating between IPv4 and IPv6.
+    pub(crate) fn addresses(&self, host: &str) -> Option<Vec<IpAddr>> {
+        let name = name::parse(host)?;
+        let (mut v4, mut v6) = (Vec::new(), Vec::new());
+        for kind in [RecordType::A, RecordType::AAAA] {
+            let entry = self.0.lookup_static_host(&Query::query(name.clone(), kind));
+            let records = entry.iter().flat_map(|entry| entry.answers());
+            for address in records.filter_map(|record| record.data.ip_addr()) {
+                let address = address.to_canonical();
+                let family = if address.is_ipv4() { &mut v4 } else { &mut v6 };
+                if !family.contains(&address) {
+                    family.push(address);
                 }
             }
         }
-        Hosts(names)
-    }
-
-    /// Returns the addresses of `host`, alternating between IPv4 and IPv6.
-    pub(crate) fn addresses(&self, host: &str) -> Option<Vec<IpAddr>> {
-        let known = self.0.get(&normalize_domain(host))?;
-        let (v4, v6) = known.iter().partition(|ip| ip.is_ipv4());
-        Some(interleave(v4, v6))
+        Some(interleave(v4, v6)).filter(|addresses| !addresses.is_empty())
     }
 }
 
-/// Splits text at LF or CR, skipping a BOM.
-fn lines(text: &str) -> impl Iterator<Item = &str> {
-    text.trim_start_matches('\u{feff}').split(['\n', '\r'])
+/// Removes a BOM and converts CR to LF, the only line ending that both parsers recognize.
+fn normalize_lines(text: &str) -> String {
+    text.trim_start_matches('\u{feff}').replace('\r', "\n")
 }
 
 #[cfg(test)]
@@ -233,6 +213,7 @@ mod tests {
 
         let nothing = parse("");
         assert!(nothing.servers.is_empty());
+        assert_eq!((nothing.timeout, nothing.attempts), (TIMEOUT, ATTEMPTS));
         assert_eq!(names(&nothing, "mx"), ["mx"]);
     }
 

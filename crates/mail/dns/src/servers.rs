@@ -1,6 +1,9 @@
 //! Queries name servers sequentially in the configured order, failing over on timeout, SERVFAIL or
 //! REFUSED. Queries never run in parallel, so a race cannot decide whether a name exists.
 //!
+//! hickory's `NameServerPool` cannot do this: it gives up at the first SERVFAIL or REFUSED, shares
+//! one timeout among all servers, and trusts a server's NXDOMAIN either always or never.
+//!
 //! Like most system resolvers, this does not use EDNS. Mail lookups usually fit in 512 bytes and
 //! rarely need TCP, and servers without EDNS support cause no delay.
 
@@ -10,9 +13,10 @@ use std::time::{Duration, Instant};
 
 use hickory_resolver::proto::op::{Message, Query, ResponseCode};
 use hickory_resolver::proto::rr::RecordType;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
-use crate::address::DNS_PORT;
+use crate::address::ServerAddress;
+use crate::error::{LookupError, ServerError, ServerErrorKind};
 use crate::exchange::Question;
 use crate::records::Dnssec;
 
@@ -45,8 +49,8 @@ pub(crate) struct Servers {
 
 #[derive(Debug)]
 struct Server {
-    address: SocketAddr,
-    state: Mutex<ServerHealth>,
+    address: ServerAddress,
+    health: Mutex<ServerHealth>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -95,53 +99,11 @@ impl FailureStreak {
     }
 }
 
-/// Why a query got no usable response.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Failure {
-    pub(crate) kind: FailureKind,
-    text: String,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FailureKind {
-    /// No server answered at all.
-    Silent,
-    /// A server responded with an error, such as SERVFAIL or REFUSED.
-    Refused,
-    /// A server returned NXDOMAIN, but an earlier server failed.
-    UnconfirmedNxDomain,
-}
-
-impl Failure {
-    pub(crate) fn new(kind: FailureKind, text: impl Into<String>) -> Failure {
-        let text = text.into();
-        Failure { kind, text }
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
-    }
-}
-
-/// Formats a server address, omitting the default port.
-struct DisplayAddress(SocketAddr);
-
-impl fmt::Display for DisplayAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0.port() {
-            DNS_PORT => self.0.ip().fmt(f),
-            _ => self.0.fmt(f),
-        }
-    }
-}
-
 impl fmt::Display for Servers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, server) in self.all.iter().enumerate() {
             let comma = if index > 0 { ", " } else { "" };
-            write!(f, "{comma}{}", DisplayAddress(server.address))?;
+            write!(f, "{comma}{}", server.address)?;
         }
         Ok(())
     }
@@ -150,8 +112,8 @@ impl fmt::Display for Servers {
 impl Servers {
     pub(crate) fn new(addresses: &[SocketAddr], timeout: Duration, attempts: u32) -> Servers {
         let server = |address: &SocketAddr| Server {
-            address: *address,
-            state: Mutex::default(),
+            address: ServerAddress(*address),
+            health: Mutex::default(),
         };
         Servers {
             all: addresses.iter().map(server).collect(),
@@ -161,7 +123,7 @@ impl Servers {
     }
 
     /// Returns the first usable response, positive or negative.
-    pub(crate) async fn ask(&self, query: &Query, dnssec: Dnssec) -> Result<Message, Failure> {
+    pub(crate) async fn ask(&self, query: &Query, dnssec: Dnssec) -> Result<Message, LookupError> {
         let question = Question {
             query: query.clone(),
             recursive: true,
@@ -173,24 +135,20 @@ impl Servers {
         if let Ok(Some(answer)) = asked {
             return answer;
         }
-        let result = failed.iter().flatten();
-        let kind = match result.clone().any(|fault| fault.responded) {
-            true => FailureKind::Refused,
-            false => FailureKind::Silent,
-        };
-        let result: Vec<&str> = result.map(|fault| fault.text.as_str()).collect();
-        let advice = match kind {
-            FailureKind::Silent => "; see that they run, or name other name servers",
-            _ => "",
-        };
-        Err(Failure::new(kind, result.join("; ") + advice))
+        let errors: Vec<ServerError> = failed.into_iter().flatten().collect();
+        let is_silent = |error: &ServerError| matches!(error.kind, ServerErrorKind::Transport(_));
+        if errors.iter().all(is_silent) {
+            Err(LookupError::Unreachable(errors))
+        } else {
+            Err(LookupError::Rejected(errors))
+        }
     }
 
     async fn ask_all(
         &self,
         question: &Question,
         failed: &mut [Option<ServerError>],
-    ) -> Option<Result<Message, Failure>> {
+    ) -> Option<Result<Message, LookupError>> {
         for _ in 0..self.attempts {
             for index in self.order() {
                 match self.all[index].ask(question, self.timeout).await {
@@ -201,7 +159,7 @@ impl Servers {
                             .flatten();
                         return Some(unconfirmed_nxdomain.map_or(Ok(answer), Err));
                     }
-                    Err(fault) => failed[index] = Some(fault),
+                    Err(error) => failed[index] = Some(error),
                 }
             }
         }
@@ -211,116 +169,93 @@ impl Servers {
     /// Returns server indexes in query order: as configured, with servers in backoff last.
     fn order(&self) -> Vec<usize> {
         let now = Instant::now();
-        let mut places: Vec<usize> = (0..self.all.len()).collect();
-        places.sort_by_key(|index| {
-            self.all[*index]
-                .state()
-                .backoff_until
-                .is_some_and(|until| until > now)
+        let mut indexes: Vec<usize> = (0..self.all.len()).collect();
+        indexes.sort_by_key(|index| {
+            let backoff_until = self.all[*index].health.lock().backoff_until;
+            backoff_until.is_some_and(|until| until > now)
         });
-        places
+        indexes
     }
 
-    /// Returns a failure if NXDOMAIN from the server at index `index` cannot be trusted yet.
+    /// Returns an error if NXDOMAIN from the server at `index` cannot be trusted yet.
     fn unconfirmed_nxdomain(
         &self,
         index: usize,
         failed: &[Option<ServerError>],
-    ) -> Option<Failure> {
-        let earlier = self.all[..index].iter().zip(failed);
-        let mut in_doubt = earlier.filter(|(server, fault)| match server.state().failing {
-            Some(failing) => !failing.is_lasting(Instant::now()),
-            None => fault.is_some(),
+    ) -> Option<LookupError> {
+        let mut earlier = self.all[..index].iter().zip(failed);
+        let (first, error) =
+            earlier.find(|(server, error)| match server.health.lock().failing {
+                Some(streak) => !streak.is_lasting(Instant::now()),
+                None => error.is_some(),
+            })?;
+        let earlier = error.clone().unwrap_or(ServerError {
+            server: first.address,
+            kind: ServerErrorKind::RecentlyFailed,
         });
-        let (first, fault) = in_doubt.next()?;
-        let says = format!(
-            "{} says that there is no such name",
-            DisplayAddress(self.all[index].address)
-        );
-        let text = match fault {
-            Some(fault) => format!(
-                "{}; {says}, which counts when the first has failed for longer",
-                fault.text
-            ),
-            None => format!(
-                "{} did not answer lately; {says}, which counts when the first has failed for longer",
-                DisplayAddress(first.address)
-            ),
-        };
-        Some(Failure::new(FailureKind::UnconfirmedNxDomain, text))
-    }
-}
-
-/// One server's failure to answer a query.
-#[derive(Clone, Debug)]
-struct ServerError {
-    /// Whether the server responded at all.
-    responded: bool,
-    text: String,
-}
-
-impl Server {
-    fn state(&self) -> MutexGuard<'_, ServerHealth> {
-        // Poisoning is harmless: a panic cannot leave the timestamps inconsistent.
-        self.state.lock()
-    }
-
-    async fn ask(&self, question: &Question, limit: Duration) -> Result<Message, ServerError> {
-        let begun = Instant::now();
-        let result = question.ask(self.address, false, limit).await;
-        let mut state = self.state();
-        let heard = result.is_ok();
-        if heard {
-            state.last_response = Some(Instant::now());
-            state.backoff_until = None;
-        }
-        let kind = question.query.query_type();
-        let text = match result.and_then(|answer| check_response(answer, kind)) {
-            Ok(answer) => {
-                state.failing = None;
-                return Ok(answer);
-            }
-            Err(text) => format!("{} {text}", DisplayAddress(self.address)),
-        };
-        // Back off only if the server has not responded to any other query meanwhile.
-        if state.last_response.is_none_or(|heard| heard < begun) {
-            state.backoff_until = Some(Instant::now() + SERVER_BACKOFF);
-        }
-        if state.failing.is_none() {
-            tracing::debug!(text, "a name server fails");
-        }
-        state.failing = Some(FailureStreak::after(state.failing, begun));
-        Err(ServerError {
-            responded: heard,
-            text,
+        Some(LookupError::UnconfirmedNxDomain {
+            earlier: Box::new(earlier),
+            server: self.all[index].address,
         })
     }
 }
 
-/// Returns the response if it is conclusive about the name, or else an error message.
-fn check_response(answer: Message, kind: RecordType) -> Result<Message, String> {
-    let metadata = &answer.metadata;
-    match metadata.response_code {
-        ResponseCode::NXDomain => return Ok(answer),
-        ResponseCode::NoError => {}
-        ResponseCode::ServFail => return Err("answers SERVFAIL: it cannot find out, often because the servers of the domain are out of order".into()),
-        ResponseCode::Refused => {
-            return Err("answers REFUSED: it does not serve this machine; name another name server".into());
+impl Server {
+    async fn ask(&self, question: &Question, limit: Duration) -> Result<Message, ServerError> {
+        let start = Instant::now();
+        let result = question.ask(self.address.0, false, limit).await;
+        let mut health = self.health.lock();
+        if result.is_ok() {
+            health.last_response = Some(Instant::now());
+            health.backoff_until = None;
         }
-        other => return Err(format!("answers \"{other}\"")),
+        let result = result
+            .map_err(ServerErrorKind::from)
+            .and_then(|response| check_response(response, question.query.query_type()));
+        let error = match result {
+            Ok(response) => {
+                health.failing = None;
+                return Ok(response);
+            }
+            Err(kind) => ServerError {
+                server: self.address,
+                kind,
+            },
+        };
+        // Back off only if the server has not responded to any other query meanwhile.
+        if health.last_response.is_none_or(|last| last < start) {
+            health.backoff_until = Some(Instant::now() + SERVER_BACKOFF);
+        }
+        if health.failing.is_none() {
+            tracing::debug!(text = error.to_string(), "a name server fails");
+        }
+        health.failing = Some(FailureStreak::after(health.failing, start));
+        Err(error)
+    }
+}
+
+/// Returns the response if it is conclusive about the name.
+fn check_response(response: Message, kind: RecordType) -> Result<Message, ServerErrorKind> {
+    let metadata = &response.metadata;
+    match metadata.response_code {
+        ResponseCode::NXDomain => return Ok(response),
+        ResponseCode::NoError => {}
+        ResponseCode::ServFail => return Err(ServerErrorKind::ServFail),
+        ResponseCode::Refused => return Err(ServerErrorKind::Refused),
+        other => return Err(ServerErrorKind::OtherCode(other)),
     }
     // An empty response from a server that is neither authoritative nor recursive does not prove
     // absence. NS queries are exempt, because the caller then tries the parent zone.
     let is_conclusive =
         metadata.authoritative || metadata.recursion_available || kind == RecordType::NS;
-    let has_soa = answer
+    let has_soa = response
         .authorities
         .iter()
         .any(|record| record.record_type() == RecordType::SOA);
-    match answer.answers.is_empty() && !is_conclusive && !has_soa {
-        true => Err("is no resolver: it only names other servers".into()),
-        false => Ok(answer),
+    if response.answers.is_empty() && !is_conclusive && !has_soa {
+        return Err(ServerErrorKind::Referral);
     }
+    Ok(response)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! The system's resolver settings, reloaded when their files change, as when a laptop switches
-//! networks.
+//! networks. hickory reads them only once.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -62,7 +62,6 @@ impl SystemSettings {
 
     /// Returns the current settings. The `Arc` stays the same until the files change.
     pub(crate) fn settings(&self) -> Arc<Settings> {
-        // Poisoning is harmless: the settings are replaced as a whole.
         let mut state = self.state.lock();
         if state.last_check.elapsed() >= RELOAD_CHECK_INTERVAL {
             state.last_check = Instant::now();
@@ -96,10 +95,10 @@ fn default_servers() -> [SocketAddr; 1] {
 
 /// Reads both files. `fallback_servers` is used if `resolv.conf` lists no server.
 fn read(resolv_conf: &Path, hosts: &Path, fallback_servers: &[SocketAddr]) -> Settings {
-    let own = text(Path::new(HOSTNAME));
-    let (mut conf, wrong) = ResolvConf::parse(&text(resolv_conf), own.trim());
-    for text in wrong {
-        tracing::warn!(file = %resolv_conf.display(), "a line is passed over: {text}");
+    let hostname = text(Path::new(HOSTNAME));
+    let (mut conf, errors) = ResolvConf::parse(&text(resolv_conf), hostname.trim());
+    for error in errors {
+        tracing::warn!(file = %resolv_conf.display(), "a line is passed over: {error}");
     }
     if conf.servers.is_empty() {
         conf.servers = fallback_servers.to_vec();

@@ -100,7 +100,8 @@ async fn search_list_applies_only_to_configured_hosts() {
     let error = resolver
         .resolve_configured_host("mx.mail.svc.")
         .await
-        .unwrap_err();
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("mx.mail.svc (127.0.0.1:"), "{error}");
     assert_eq!(resolver.mx("mail").await, MxAnswer::NoDomain);
     assert_eq!(resolver.addresses("mx.mail").await, AddressAnswer::NoDomain);
