@@ -1,22 +1,19 @@
-//! Tokens in the place of passwords: whether an issuer signed one (RFC 7519), by the keys that it publishes (RFC 7517), and whose it is.
-//! Kubernetes gives each pod such a token of its ServiceAccount.
+//! Verifies JSON Web Tokens (RFC 7519) that clients send instead of passwords, such as the
+//! ServiceAccount token that Kubernetes gives each pod.
 //!
-//! A core: time comes in, and nobody is asked.
+//! `jsonwebtoken` checks the signature, issuer and audience. Its expiry checks read the system
+//! clock, so they are disabled, and the caller passes in the time.
 //!
-//! ```text
-//! keys.rs     the issuer's keys
-//! service.rs  whose a token is on Kubernetes
-//! ```
-//!
-//! **Invariant:** no octet of a token stands in an error.
+//! Errors never contain any part of a token.
 
 mod keys;
 mod service;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::{Algorithm, Validation};
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
 
 pub use keys::{Keys, KeysError};
 pub use service::ServiceAccount;
@@ -72,38 +69,31 @@ pub struct Requirements<'a> {
     pub lifetime_max: u64,
 }
 
+/// The header fields that select a key. `jsonwebtoken::decode_header` fails on an unknown algorithm
+/// such as `none`, which must be reported as a bad signature instead of a malformed token.
 #[derive(Deserialize)]
 struct Header {
     alg: String,
     kid: Option<String>,
 }
 
+impl Header {
+    fn parse(token: &str) -> Option<Header> {
+        let (header, _) = token.rsplit_once('.')?.0.split_once('.')?;
+        serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(header).ok()?).ok()
+    }
+}
+
 #[derive(Deserialize)]
 struct Claims {
-    iss: String,
+    /// Declared to require a single string: `jsonwebtoken` also accepts a list of issuers.
+    #[serde(rename = "iss")]
+    _issuer: String,
     sub: String,
-    aud: Audience,
     exp: u64,
     #[serde(default)]
     nbf: u64,
     iat: Option<u64>,
-}
-
-/// RFC 7519 section 4.1.3: a list, or one alone.
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Audience {
-    One(String),
-    Several(Vec<String>),
-}
-
-impl Audience {
-    fn has(&self, required: &str) -> bool {
-        match self {
-            Audience::One(one) => one == required,
-            Audience::Several(all) => all.iter().any(|one| one == required),
-        }
-    }
 }
 
 /// Verifies a token and returns its subject.
@@ -114,43 +104,44 @@ pub fn verify(token: &str, keys: &Keys, required: Requirements<'_>) -> Result<St
     if token.len() > TOKEN_BYTES_MAX {
         return Err(TokenError::Malformed);
     }
-    let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
-    let (header, claims) = signed.split_once('.').ok_or(TokenError::Malformed)?;
-    let header: Header = part(header)?;
-    let signature = decode(signature)?;
-    // Verify the signature before trusting any claim.
-    keys.verify(
-        &header.alg,
-        header.kid.as_deref(),
-        signed.as_bytes(),
-        &signature,
-    )?;
-    let claims: Claims = part(claims)?;
+    let claims = decode(token, keys, required)?;
     let issued = claims.iat.unwrap_or(required.now).min(required.now);
     let lifetime = claims.exp.saturating_sub(issued);
-    match () {
-        () if claims.iss != required.issuer => Err(TokenError::Issuer),
-        () if !claims.aud.has(required.audience) => Err(TokenError::Audience),
-        () if claims.exp.saturating_add(CLOCK_SKEW_SECONDS) <= required.now => {
-            Err(TokenError::Expired)
-        }
-        () if claims.nbf > required.now.saturating_add(CLOCK_SKEW_SECONDS) => {
-            Err(TokenError::NotYetValid)
-        }
-        () if lifetime > required.lifetime_max.saturating_add(CLOCK_SKEW_SECONDS) => {
-            Err(TokenError::TooLongLived(required.lifetime_max))
-        }
-        () => Ok(claims.sub),
+    if claims.exp.saturating_add(CLOCK_SKEW_SECONDS) <= required.now {
+        Err(TokenError::Expired)
+    } else if claims.nbf > required.now.saturating_add(CLOCK_SKEW_SECONDS) {
+        Err(TokenError::NotYetValid)
+    } else if lifetime > required.lifetime_max.saturating_add(CLOCK_SKEW_SECONDS) {
+        Err(TokenError::TooLongLived(required.lifetime_max))
+    } else {
+        Ok(claims.sub)
     }
 }
 
-fn decode(text: &str) -> Result<Vec<u8>, TokenError> {
-    let bytes = BASE64_URL_SAFE_NO_PAD.decode(text);
-    bytes.map_err(|_| TokenError::Malformed)
-}
+/// Returns the claims of a token with a valid signature, issuer and audience.
+fn decode(token: &str, keys: &Keys, required: Requirements<'_>) -> Result<Claims, TokenError> {
+    let header = Header::parse(token).ok_or(TokenError::Malformed)?;
+    let mut candidates = keys.candidates(header.kid.as_deref()).peekable();
+    candidates.peek().ok_or(TokenError::UnknownKey)?;
+    let algorithm: Algorithm = header.alg.parse().map_err(|_| TokenError::Signature)?;
 
-fn part<T: DeserializeOwned>(text: &str) -> Result<T, TokenError> {
-    serde_json::from_slice(&decode(text)?).map_err(|_| TokenError::Malformed)
+    let mut validation = Validation::new(algorithm);
+    validation.validate_exp = false;
+    validation.validate_nbf = false;
+    validation.set_required_spec_claims(&["iss", "aud"]);
+    validation.set_issuer(&[required.issuer]);
+    validation.set_audience(&[required.audience]);
+
+    for (key, _) in candidates.filter(|(_, supported)| *supported == algorithm) {
+        match jsonwebtoken::decode(token, &key, &validation).map_err(|error| error.into_kind()) {
+            Ok(decoded) => return Ok(decoded.claims),
+            Err(ErrorKind::InvalidSignature) => {}
+            Err(ErrorKind::InvalidIssuer) => return Err(TokenError::Issuer),
+            Err(ErrorKind::InvalidAudience) => return Err(TokenError::Audience),
+            Err(_) => return Err(TokenError::Malformed),
+        }
+    }
+    Err(TokenError::Signature)
 }
 
 #[cfg(test)]

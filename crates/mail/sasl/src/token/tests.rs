@@ -132,11 +132,71 @@ fn rejects_wrong_issuer_audience_or_time() {
         ("exp", json!(NOW - 59), None),
         ("nbf", json!(NOW + 61), Some(TokenError::NotYetValid)),
         ("exp", json!("soon"), Some(TokenError::Malformed)),
+        ("nbf", json!("soon"), Some(TokenError::Malformed)),
+        ("iss", json!([ISSUER]), Some(TokenError::Malformed)),
+        ("aud", json!([]), Some(TokenError::Audience)),
+        ("aud", json!(["postroad", 1]), Some(TokenError::Malformed)),
     ] {
         let mut claims = claims();
         claims[field] = value;
         let checked = checked(&keys, &signer.token(&header, &claims));
         assert_eq!(checked.err(), fault, "{field}: {}", claims[field]);
+    }
+}
+
+#[test]
+fn rejects_missing_claims_and_unknown_critical_headers() {
+    let signer = Signer::p256();
+    let keys = Keys::parse(&json!({"keys": [signer.published("a")]}).to_string()).unwrap();
+    for name in ["iss", "sub", "aud", "exp"] {
+        let mut claims = claims();
+        claims.as_object_mut().unwrap().remove(name);
+        let token = signer.token(&json!({"alg": "ES256"}), &claims);
+        assert_eq!(checked(&keys, &token), Err(TokenError::Malformed), "{name}");
+    }
+    let token = signer.token(&json!({"alg": "ES256", "crit": ["x"], "x": 1}), &claims());
+    assert_eq!(checked(&keys, &token), Err(TokenError::Malformed));
+}
+
+#[test]
+fn tries_every_key_and_ignores_the_system_clock() {
+    let signer = Signer::p256();
+    let set = json!({"keys": [Signer::p256().published("a"), signer.published("b")]});
+    let keys = Keys::parse(&set.to_string()).unwrap();
+    // One time lies before any system clock, and one after it.
+    for now in [1_000, 100_000_000_000] {
+        let mut claims = claims();
+        (claims["iat"], claims["nbf"], claims["exp"]) = (json!(now), json!(now), json!(now + 600));
+        let required = Requirements {
+            issuer: ISSUER,
+            audience: "postroad",
+            now,
+            lifetime_max: DAY,
+        };
+        let token = signer.token(&json!({"alg": "ES256"}), &claims);
+        assert_eq!(verify(&token, &keys, required), Ok(SUBJECT.into()));
+    }
+}
+
+#[test]
+fn ignores_unsupported_keys_and_rejects_malformed_ones() {
+    let parse = |key: &Value| Keys::parse(&json!({"keys": [key]}).to_string());
+    for key in [
+        json!({"kty": "oct", "k": "c2VjcmV0"}),
+        json!({"kty": "EC", "crv": "P-384", "x": "AA", "y": "AA"}),
+        json!({"kty": "EC", "crv": "secp256k1", "alg": "ES256K", "x": "AA", "y": "AA"}),
+        json!({"kty": "RSA", "use": "enc", "n": "AQAB", "e": "AQAB"}),
+        json!({"kty": "RSA", "n": "!", "e": "AQAB"}),
+        json!({"kty": "RSA"}),
+    ] {
+        assert!(parse(&key).unwrap().is_empty(), "{key}");
+    }
+    for key in [
+        json!({}),
+        json!({"kty": 1}),
+        json!({"kty": "RSA", "n": 1, "e": "AQAB"}),
+    ] {
+        assert!(parse(&key).is_err(), "{key}");
     }
 }
 
