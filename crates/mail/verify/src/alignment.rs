@@ -4,19 +4,11 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use dns::Resolver;
+use mail_auth::dmarc::Alignment;
 
 use crate::DEADLINE;
 use crate::text::{is_within, shared_labels};
 use crate::tree_walk::{LookupError, Lookups};
-
-/// How closely an authenticated domain must match the From domain (RFC 9989 section 4.4).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Alignment {
-    /// The domains have the same organizational domain.
-    Relaxed,
-    /// The domains are identical.
-    Strict,
-}
 
 /// Checks alignment, with at most one tree walk for each domain and one deadline for all.
 #[derive(Debug)]

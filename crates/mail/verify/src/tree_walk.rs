@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use dns::{Answer, Resolver};
+use mail_auth::common::parse::TxtRecordParser;
+use mail_auth::dmarc::{Dmarc, Psd};
 use tokio::time::{Instant, timeout_at};
 
 use crate::text::is_within;
@@ -34,12 +36,23 @@ fn tag(text: &str) -> Option<(String, &str)> {
     Some((name.trim_ascii().to_ascii_lowercase(), value.trim_ascii()))
 }
 
+/// Parses a record that has only this tag, whose value is a keyword. Tags are parsed one at a time
+/// because `mail-auth` discards a whole record for one invalid value.
+pub(crate) fn parse_tag(name: &str, value: &str) -> Option<Dmarc> {
+    // `mail-auth` would skip white space inside the keyword.
+    if !value.bytes().all(|byte| byte.is_ascii_alphabetic()) {
+        return None;
+    }
+    Dmarc::parse(format!("v=DMARC1; {name}={value}").as_bytes()).ok()
+}
+
 /// Whether a record is that of a public suffix domain (`psd=`); `None` if it does not say.
 pub(crate) fn psd(text: &str) -> Option<bool> {
-    match tags(text).find(|(name, _)| name == "psd")?.1 {
-        "y" | "Y" => Some(true),
-        "n" | "N" => Some(false),
-        _ => None,
+    let (name, value) = tags(text).find(|(name, _)| name == "psd")?;
+    match parse_tag(&name, value)?.psd {
+        Psd::Yes => Some(true),
+        Psd::No => Some(false),
+        Psd::Default => None,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use dns::Resolver;
 
-use super::{Policy, Record};
+use super::{Policy, Record, RecordError};
 use crate::DEADLINE;
 use crate::tree_walk::{Lookups, TreeWalk};
 
@@ -35,7 +35,7 @@ pub enum Discovery {
         /// The record as published.
         text: String,
         /// Why the record is invalid.
-        fault: String,
+        fault: RecordError,
     },
     /// A lookup failed for the given reason.
     TempFail(String),

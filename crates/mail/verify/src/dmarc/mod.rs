@@ -1,5 +1,8 @@
 //! DMARC (RFC 9989): checks whether SPF or DKIM authenticates the From domain, and which policy
 //! applies if not.
+//!
+//! `mail-auth` parses the values of a record's tags. Discovery and evaluation are implemented here,
+//! for the reasons that `tests/suite/mail_auth_policy_gaps.rs` demonstrates.
 
 mod authors;
 mod discovery;
@@ -9,15 +12,17 @@ use std::fmt;
 
 use rand::RngExt;
 
-pub use crate::alignment::{Alignment, AlignmentChecker};
+pub use crate::alignment::AlignmentChecker;
 use crate::dkim::DkimResult;
 use crate::spf::SpfResult;
+use crate::tree_walk::parse_tag;
 pub use crate::tree_walk::{LookupError, is_record, tags};
 use crate::{Outcome, UNDECIDED};
 pub use authors::AUTHOR_DOMAINS_MAX;
 pub(crate) use authors::AuthorDomains;
 pub use discovery::{Discovery, discover, discover_inherited};
-pub use record::Record;
+pub use mail_auth::dmarc::Alignment;
+pub use record::{Record, RecordError, RecordWarning};
 
 /// The requested handling of mail that fails DMARC, from least to most strict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -33,8 +38,12 @@ pub enum Policy {
 impl Policy {
     /// Parses the value of `p`, `sp` or `np`.
     pub fn parse(word: &str) -> Option<Policy> {
-        let mut all = [Policy::None, Policy::Quarantine, Policy::Reject].into_iter();
-        all.find(|policy| word.eq_ignore_ascii_case(policy.as_str()))
+        match parse_tag("p", word)?.p {
+            mail_auth::dmarc::Policy::None => Some(Policy::None),
+            mail_auth::dmarc::Policy::Quarantine => Some(Policy::Quarantine),
+            mail_auth::dmarc::Policy::Reject => Some(Policy::Reject),
+            mail_auth::dmarc::Policy::Unspecified => None,
+        }
     }
 
     /// Returns the next less strict policy.
@@ -89,14 +98,14 @@ impl DmarcResult {
         let (mut published, mut disposition) = (None, Policy::None);
         let (outcome, reason) = match found {
             Discovery::Missing => (Outcome::None, None),
-            Discovery::TempFail(reason_text) => (Outcome::TempError, Some(reason_text)),
+            Discovery::TempFail(reason) => (Outcome::TempError, Some(reason)),
             Discovery::Several { domain } => {
-                let reason_text = format!("{domain} has more than one DMARC record");
-                (Outcome::PermError, Some(reason_text))
+                let reason = format!("{domain} has more than one DMARC record");
+                (Outcome::PermError, Some(reason))
             }
             Discovery::Invalid { domain, fault, .. } => {
-                let reason_text = format!("in the DMARC record of {domain}, {fault}");
-                (Outcome::PermError, Some(reason_text))
+                let reason = format!("in the DMARC record of {domain}, {fault}");
+                (Outcome::PermError, Some(reason))
             }
             Discovery::Found { record, policy, .. } => {
                 published = Some(policy);

@@ -2,7 +2,7 @@
 
 use super::{Alignment, Policy};
 use crate::text;
-use crate::tree_walk::{is_record, psd, tags};
+use crate::tree_walk::{is_record, parse_tag, psd, tags};
 
 /// A parsed DMARC record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,7 +27,41 @@ pub struct Record {
     /// Where aggregate reports go (`rua=`).
     pub rua: Vec<String>,
     /// A non-fatal error in the record, and the default that receivers use instead.
-    pub fault: Option<String>,
+    pub fault: Option<RecordWarning>,
+}
+
+/// Why receivers ignore a whole DMARC record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RecordError {
+    /// The first tag is not `v=DMARC1`.
+    #[error("it does not begin with v=DMARC1")]
+    MissingVersion,
+    /// The named policy tag is invalid, or `p` is missing, and there is no valid `rua`.
+    #[error("{0} is not one of none, quarantine and reject")]
+    InvalidPolicy(&'static str),
+}
+
+/// An invalid tag that receivers replace with a default.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RecordWarning {
+    /// The named tag, `adkim` or `aspf`, is invalid.
+    #[error("{0} is neither r nor s, and counts as r")]
+    Alignment(&'static str),
+    /// `t` is invalid.
+    #[error("t is neither y nor n, and counts as n")]
+    Testing,
+    /// `psd` is invalid.
+    #[error("psd is not one of y, n and u, and counts as u")]
+    PublicSuffix,
+    /// `pct` is invalid.
+    #[error("pct is no number from 0 to 100, and counts as 100")]
+    Percent,
+    /// `rua` has no valid URI.
+    #[error("rua has no URI such as mailto:reports@example.com")]
+    ReportUri,
+    /// The named policy tag is invalid, or `p` is missing, but the record has a valid `rua`.
+    #[error("{0} is not one of none, quarantine and reject, so the record counts as p=none")]
+    Policy(&'static str),
 }
 
 impl Record {
@@ -35,9 +69,9 @@ impl Record {
     ///
     /// # Errors
     /// Returns the reason if receivers would ignore the whole record.
-    pub fn parse(text: &[u8]) -> Result<Record, String> {
+    pub fn parse(text: &[u8]) -> Result<Record, RecordError> {
         if !is_record(text) {
-            return Err("it does not begin with v=DMARC1".into());
+            return Err(RecordError::MissingVersion);
         }
         let text = String::from_utf8_lossy(text);
         let tags: Vec<(String, &str)> = tags(&text).collect();
@@ -46,28 +80,28 @@ impl Record {
             found.map(|(_, value)| *value)
         };
         let mut fault = None;
-        let mut alignment = |name: &str| match get(name) {
-            Some("s" | "S") => Alignment::Strict,
-            Some("r" | "R") | None => Alignment::Relaxed,
-            Some(_) => {
-                fault = Some(format!("{name} is neither r nor s, and counts as r"));
-                Alignment::Relaxed
+        let mut parse_alignment = |name: &'static str| {
+            let parsed = parse_tag(name, get(name)?);
+            if parsed.is_none() {
+                fault = Some(RecordWarning::Alignment(name));
             }
+            parsed
         };
-        let (dkim, spf) = (alignment("adkim"), alignment("aspf"));
+        let dkim = parse_alignment("adkim").map_or(Alignment::Relaxed, |tag| tag.adkim);
+        let spf = parse_alignment("aspf").map_or(Alignment::Relaxed, |tag| tag.aspf);
         let is_one_of =
             |value: &str, words: &[&str]| words.iter().any(|word| value.eq_ignore_ascii_case(word));
         if get("t").is_some_and(|value| !is_one_of(value, &["y", "n"])) {
-            fault = Some("t is neither y nor n, and counts as n".into());
+            fault = Some(RecordWarning::Testing);
         }
         if get("psd").is_some_and(|value| !is_one_of(value, &["y", "n", "u"])) {
-            fault = Some("psd is not one of y, n and u, and counts as u".into());
+            fault = Some(RecordWarning::PublicSuffix);
         }
         let percent = match get("pct").map(text::number) {
             None => 100,
             Some(Some(percent @ 0..=100)) => percent as u8,
             Some(_) => {
-                fault = Some("pct is no number from 0 to 100, and counts as 100".into());
+                fault = Some(RecordWarning::Percent);
                 100
             }
         };
@@ -77,7 +111,7 @@ impl Record {
             .map(str::trim_ascii);
         let rua: Vec<String> = uris.filter(|uri| is_uri(uri)).map(Into::into).collect();
         if rua.is_empty() && get("rua").is_some() {
-            fault = Some("rua has no URI such as mailto:reports@example.com".into());
+            fault = Some(RecordWarning::ReportUri);
         }
         // RFC 9989 section 4.10.1. Only `p` is required.
         let invalid = ["p", "sp", "np"].into_iter().find(|&name| match get(name) {
@@ -85,11 +119,10 @@ impl Record {
             None => name == "p",
         });
         if let Some(name) = invalid {
-            let what = format!("{name} is not one of none, quarantine and reject");
             if rua.is_empty() {
-                return Err(what);
+                return Err(RecordError::InvalidPolicy(name));
             }
-            fault = Some(format!("{what}, so the record counts as p=none"));
+            fault = Some(RecordWarning::Policy(name));
         }
         let policy = |name: &str| {
             get(name)
@@ -100,7 +133,9 @@ impl Record {
             policy: policy("p").unwrap_or(Policy::None),
             subdomain_policy: policy("sp"),
             nonexistent_policy: policy("np"),
-            testing: matches!(get("t"), Some("y" | "Y")),
+            testing: get("t")
+                .and_then(|value| parse_tag("t", value))
+                .is_some_and(|tag| tag.t),
             public_suffix: psd(&text) == Some(true),
             percent,
             dkim,

@@ -1,7 +1,9 @@
 //! SPF macro parsing and expansion (RFC 7208 section 7).
 
-use std::borrow::Cow;
 use std::net::IpAddr;
+
+use mail_auth::common::parse::TxtRecordParser;
+use mail_auth::spf::{Macro, Variable, Variables};
 
 use crate::text::{self, NAME_BYTES_MAX};
 
@@ -32,16 +34,8 @@ enum Piece<'a> {
     Literal(&'a str),
     /// `%%`, `%_` or `%-`.
     Escape(&'static str),
-    Macro(Macro<'a>),
-}
-
-#[derive(Debug)]
-struct Macro<'a> {
-    letter: char,
-    /// Number of rightmost parts to keep.
-    keep: usize,
-    reverse: bool,
-    delimiters: &'a str,
+    /// `%{...}`.
+    Macro(Macro),
 }
 
 /// Returns whether `text` is a valid `macro-string`, as the value of an unknown modifier must be.
@@ -69,8 +63,9 @@ impl<'a> DomainSpec<'a> {
 
     /// Whether it has `%{p}`, which costs lookups.
     pub(super) fn needs_name(&self) -> bool {
-        let is_p = |piece: &Piece<'_>| matches!(piece, Piece::Macro(m) if m.letter.eq_ignore_ascii_case(&'p'));
-        self.0.iter().any(is_p)
+        self.0
+            .iter()
+            .any(|piece| matches!(piece, Piece::Macro(one) if one.needs_ptr()))
     }
 
     /// Expands the macros to a lower-case name without a trailing dot. The result may be invalid.
@@ -82,7 +77,7 @@ impl<'a> DomainSpec<'a> {
             match piece {
                 Piece::Literal(text) => name.insert_str(0, text),
                 Piece::Escape(text) => name.insert_str(0, text),
-                Piece::Macro(one) => name.insert_str(0, &one.expand(values)),
+                Piece::Macro(one) => name.insert_str(0, &values.expand(one)),
             }
             if name.len() > NAME_BYTES_MAX + ".".len() {
                 break;
@@ -112,7 +107,7 @@ fn pieces<'a>(mut text: &'a str, letters: &str) -> Option<Vec<Piece<'a>>> {
             ("-", rest) => (Piece::Escape("%20"), rest),
             ("{", rest) => {
                 let (inner, rest) = rest.split_once('}')?;
-                (Piece::Macro(Macro::parse(inner, letters)?), rest)
+                (Piece::Macro(parse_macro(inner, letters)?), rest)
             }
             _ => return None,
         };
@@ -122,54 +117,40 @@ fn pieces<'a>(mut text: &'a str, letters: &str) -> Option<Vec<Piece<'a>>> {
     Some(pieces)
 }
 
-impl<'a> Macro<'a> {
-    /// Parses the text between the braces.
-    fn parse(inner: &'a str, letters: &str) -> Option<Macro<'a>> {
-        let letter = inner.chars().next();
-        let letter = letter.filter(|letter| letters.contains(letter.to_ascii_lowercase()))?;
-        let rest = inner[1..].trim_start_matches(|c: char| c.is_ascii_digit());
-        let keep = text::number(&inner[1..inner.len() - rest.len()]).unwrap_or(u64::MAX);
-        let delimiters = rest.strip_prefix(['r', 'R']).unwrap_or(rest);
-        let valid = keep > 0 && delimiters.chars().all(|c| DELIMITERS.contains(c));
-        valid.then(|| Macro {
-            letter,
-            keep: usize::try_from(keep).unwrap_or(usize::MAX),
-            reverse: delimiters.len() < rest.len(),
-            delimiters: if delimiters.is_empty() {
-                "."
-            } else {
-                delimiters
-            },
-        })
+/// Parses the text between the braces of a macro. The grammar is checked first, because `mail-auth`
+/// accepts transformers in any order and a count of zero.
+fn parse_macro(inner: &str, letters: &str) -> Option<Macro> {
+    let transformers = inner.strip_prefix(|c: char| letters.contains(c.to_ascii_lowercase()))?;
+    let rest = transformers.trim_start_matches(|c: char| c.is_ascii_digit());
+    let count = text::number(&transformers[..transformers.len() - rest.len()]);
+    let delimiters = rest.strip_prefix(['r', 'R']).unwrap_or(rest);
+    if count == Some(0) || !delimiters.chars().all(|c| DELIMITERS.contains(c)) {
+        return None;
     }
+    Macro::parse(format!("%{{{inner}}}").as_bytes()).ok()
+}
 
-    fn expand(&self, values: &MacroValues<'_>) -> String {
-        let (local, origin) = values.sender.rsplit_once('@').unwrap_or_default();
-        let value: Cow<'_, str> = match (self.letter.to_ascii_lowercase(), values.client) {
-            ('s', _) => values.sender.into(),
-            ('l', _) => local.into(),
-            ('o', _) => origin.into(),
-            ('d', _) => values.domain.into(),
-            ('h', _) => values.helo.into(),
-            ('p', _) => values.name.unwrap_or("unknown").into(),
-            ('v', IpAddr::V4(_)) => "in-addr".into(),
-            ('v', IpAddr::V6(_)) => "ip6".into(),
-            (_, IpAddr::V4(client)) => client.to_string().into(),
-            (_, client) => Cow::Owned(dns::reversed(client).chars().rev().collect()),
-        };
-        let mut parts: Vec<&str> = value.split(|c: char| self.delimiters.contains(c)).collect();
-        if self.reverse {
-            parts.reverse();
+impl MacroValues<'_> {
+    /// Expands one macro.
+    fn expand(&self, one: &Macro) -> String {
+        let mut one = one.clone();
+        let mut sender = self.sender;
+        // `mail-auth` splits the sender at its first `@`, which may be inside a quoted local part.
+        // So the wanted part is passed as the whole sender.
+        if let Macro::Variable { letter, .. } = &mut one {
+            let (local, domain) = sender.rsplit_once('@').unwrap_or_default();
+            (*letter, sender) = match *letter {
+                Variable::SenderLocalPart => (Variable::Sender, local),
+                Variable::SenderDomainPart => (Variable::Sender, domain),
+                other => (other, sender),
+            };
         }
-        let text = parts[parts.len().saturating_sub(self.keep)..].join(".");
-        if self.letter.is_ascii_lowercase() {
-            return text;
-        }
-        // An upper-case letter requests URL escaping.
-        let escaped = |byte: u8| match byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            true => char::from(byte).to_string(),
-            false => format!("%{byte:02X}"),
-        };
-        text.bytes().map(escaped).collect()
+        let mut variables = Variables::new();
+        variables.set_sender(sender.as_bytes());
+        variables.set_domain(self.domain.as_bytes());
+        variables.set_ip(&self.client);
+        variables.set_helo_domain(self.helo.as_bytes());
+        variables.set_validated_domain(self.name.unwrap_or("unknown").as_bytes());
+        one.eval(&variables, "", false).into_owned()
     }
 }

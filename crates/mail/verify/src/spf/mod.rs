@@ -1,6 +1,10 @@
-//! SPF (RFC 7208): checks whether a domain authorizes a client to send its mail. \n`exp=` is
-//! checked for syntax but never looked up. Its text is meant for rejections, and SPF alone never
-//! rejects mail here.
+//! SPF (RFC 7208): checks whether a domain authorizes a client to send its mail.
+//!
+//! `mail-auth` expands macros. Record parsing and evaluation are implemented here, for the reasons
+//! that `tests/suite/mail_auth_policy_gaps.rs` demonstrates.
+//!
+//! `exp=` is checked for syntax but never looked up. Its text is meant for rejections, and SPF
+//! alone never rejects mail here.
 
 mod evaluate;
 mod macros;
