@@ -32,9 +32,9 @@ pub async fn run(args: Args) -> Result<(), Failure> {
             true => Resolver::system(),
             false => Resolver::with_name_servers(servers).map_err(Failure::failed)?,
         },
-        tls: delivery::TlsClients::new(args.tls_ca.as_deref()).map_err(Failure::failed)?,
-        proxies: delivery::http::Proxies::from_env(),
-        policy_port: delivery::sts::HTTPS_PORT,
+        tls: net::tls::TlsClients::new(args.tls_ca.as_deref()).map_err(Failure::failed)?,
+        proxies: net::http::Proxies::from_env(),
+        policy_port: net::sts::HTTPS_PORT,
     };
     let findings = doctor.examine(&subject).await;
     let verdicts = || findings.iter().map(|finding| finding.verdict);

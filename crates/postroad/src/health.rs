@@ -1,16 +1,12 @@
-//! `/livez`, `/readyz` and `/metrics` over HTTP.
+//! Reports a node's readiness and metrics on the admin port.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
-use axum::extract::State;
-use axum::http::{StatusCode, header};
-use axum::response::IntoResponse;
-use axum::routing::get;
 use metrics_exporter_prometheus::PrometheusHandle;
+use net::health::{Health, Readiness};
 use tokio::net::TcpListener;
 
 use crate::failure::Failure;
@@ -20,9 +16,31 @@ use crate::settings::Listener;
 /// Interval at which the metrics recorder discards old data.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-struct Health {
+struct NodeHealth {
     probes: Vec<Probe>,
     metrics: PrometheusHandle,
+}
+
+impl Health for NodeHealth {
+    /// The process is ready if all its roles are. An outdated configuration is only noted, because
+    /// a node with its previous configuration is more useful than none.
+    fn readiness(&self) -> Readiness {
+        let problems = self
+            .probes
+            .iter()
+            .filter_map(|probe| Some(format!("{}: {}", probe.name, probe.check().err()?)))
+            .collect();
+        let outdated: BTreeSet<String> = self.probes.iter().filter_map(Probe::outdated).collect();
+        let notes = outdated
+            .iter()
+            .map(|reason| format!("the previous configuration is in use: {reason}"))
+            .collect();
+        Readiness { problems, notes }
+    }
+
+    fn metrics(&self) -> String {
+        crate::telemetry::render(&self.metrics)
+    }
 }
 
 /// Binds and serves until the process exits. Returns the bound address.
@@ -49,47 +67,6 @@ pub async fn serve(
     let listener = rpc::listen::bind(address).map_err(cannot)?;
     let listener = TcpListener::from_std(listener).map_err(cannot)?;
     let bound = listener.local_addr().map_err(cannot)?;
-    let app = Router::new()
-        .route("/livez", get(|| async { "alive\n" }))
-        .route("/readyz", get(ready))
-        .route("/metrics", get(show_metrics))
-        .with_state(Arc::new(Health { probes, metrics }));
-    tokio::spawn(async move {
-        if let Err(error) = axum::serve(listener, app).await {
-            tracing::error!(%error, "health and metrics are not served any more");
-        }
-    });
+    net::health::spawn(listener, Arc::new(NodeHealth { probes, metrics }));
     Ok(Some(bound))
-}
-
-/// Returns 200 if all roles of the process are ready, otherwise 503 with a line per unready role.
-/// Outdated config is noted in the body but does not affect readiness, because a node with its
-/// previous config is more useful than none.
-async fn ready(State(health): State<Arc<Health>>) -> impl IntoResponse {
-    let not_ready: Vec<String> = health
-        .probes
-        .iter()
-        .filter_map(|probe| Some(format!("{}: {}\n", probe.name, probe.check().err()?)))
-        .collect();
-    let outdated: BTreeSet<String> = health.probes.iter().filter_map(Probe::outdated).collect();
-    let notes = outdated
-        .iter()
-        .map(|reason| format!("the previous configuration is in use: {reason}\n"));
-    let notes: String = notes.collect();
-    match not_ready.is_empty() {
-        true => (StatusCode::OK, format!("ready\n{notes}")),
-        false => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!("{}{notes}", not_ready.concat()),
-        ),
-    }
-}
-
-async fn show_metrics(State(health): State<Arc<Health>>) -> impl IntoResponse {
-    // The version of the text format that Prometheus asks for.
-    let kind = [(
-        header::CONTENT_TYPE,
-        "text/plain; version=0.0.4; charset=utf-8",
-    )];
-    (kind, crate::telemetry::render(&health.metrics))
 }

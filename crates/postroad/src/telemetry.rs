@@ -89,7 +89,8 @@ const PARTS: &[(&str, &[&str])] = &[
     ("history", &["queue_node::history_service"]),
     ("history_service", &["queue_node::history_service"]),
     ("proto", &["rpc"]),
-    ("delivery", &["lease"]),
+    ("delivery", &["lease", "net::http"]),
+    ("tls_client", &["net::tls"]),
     ("spool", &["leader", "queue_node", "replica", "wal"]),
 ];
 
@@ -255,13 +256,36 @@ mod tests {
         assert_eq!(filter("info"), "info");
         assert_eq!(
             filter("info, delivery=debug"),
-            "lease=debug,info, delivery=debug"
+            "lease=debug,net::http=debug,info, delivery=debug"
         );
         // The last directive wins.
         assert_eq!(
             filter("delivery=debug,lease=warn"),
-            "lease=debug,delivery=debug,lease=warn"
+            "lease=debug,net::http=debug,delivery=debug,lease=warn"
         );
         assert!(EnvFilter::try_new(filter("delivery")).is_ok());
+    }
+
+    #[test]
+    fn old_crate_names_enable_the_logs_of_their_successors() {
+        macro_rules! assert_enables {
+            ($name:literal, $target:literal) => {
+                for (filter, expected) in [("warn", false), (concat!("warn,", $name, "=debug"), true)] {
+                    let subscriber = tracing_subscriber::fmt()
+                        .with_env_filter(with_parts(filter))
+                        .finish();
+                    let enabled = tracing::subscriber::with_default(subscriber, || {
+                        tracing::enabled!(target: $target, tracing::Level::DEBUG)
+                    });
+                    assert_eq!(enabled, expected, "{filter}: {}", $target);
+                }
+            };
+        }
+        assert_enables!("tls_client", "net::tls::store");
+        assert_enables!("delivery", "net::http::proxy");
+        assert_enables!("history", "queue_node::history_service");
+        assert_enables!("history_service", "queue_node::history_service");
+        assert_enables!("proto", "rpc::client");
+        assert_enables!("spool", "wal");
     }
 }

@@ -15,12 +15,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use dns::Resolver;
+use dns::{ResolveHostError, Resolver};
 use message::{AddressDetail, Mailbox, Reply};
+use net::tls::{ClientCache, MissingCa, TlsClients};
 use parking_lot::Mutex;
-use resource::{Catalog, Host, Target};
-use tls_client::{ClientCache, TlsClients};
-use tokio::sync::Semaphore;
+use resource::{Catalog, ForbiddenAddress, Host, Target};
+use tokio::sync::{AcquireError, Semaphore};
 use tokio::time::timeout;
 
 mod answers;
@@ -28,7 +28,7 @@ mod connection;
 mod trust;
 
 use answers::{Answer, AnswerCache, CacheKey, Refused};
-use connection::Connection;
+use connection::{Connection, SessionError};
 
 /// Maximum concurrent connections to one domain's servers.
 const CONNECTIONS_MAX: usize = 4;
@@ -164,7 +164,7 @@ impl CallForward {
     ) -> Answer {
         let targets = &subject.0;
         let result = timeout(self.time, self.reply(targets, recipient, context)).await;
-        let result = result.unwrap_or_else(|_| Err(format!("no answer within {:?}", self.time)));
+        let result = result.unwrap_or(Err(CheckError::Timeout(self.time)));
         let servers = self.servers(targets);
         let was_down = servers.is_down.swap(result.is_err(), Ordering::Relaxed);
         let named = || {
@@ -187,8 +187,9 @@ impl CallForward {
                 }
                 (subject.clone(), answer)
             }
-            Err(reason) => {
+            Err(error) => {
                 if !was_down {
+                    let reason = error.to_string();
                     let reason = context.detail.redact(&reason);
                     tracing::warn!(
                         targets = named(),
@@ -217,9 +218,9 @@ impl CallForward {
         targets: &Arc<[Target]>,
         recipient: &Mailbox,
         context: CheckContext<'_>,
-    ) -> Result<(Reply, String), String> {
+    ) -> Result<(Reply, String), CheckError> {
         let servers = self.servers(targets);
-        let _place = servers.permits.acquire().await.map_err(|e| e.to_string())?;
+        let _place = servers.permits.acquire().await?;
         let idle = servers.idle.lock().connections.pop();
         let idle = idle.filter(|connection| connection.has_current_trust(context.catalog));
         let mut result = None;
@@ -233,7 +234,7 @@ impl CallForward {
             None => {
                 let mut connection = self.open(targets, context).await?;
                 let reply = connection.check_recipient(recipient).await;
-                let reply = reply.map_err(|reason| format!("{}: {reason}", connection.server))?;
+                let reply = reply.map_err(|error| CheckError::server(&connection.server, error))?;
                 (connection, reply)
             }
         };
@@ -247,13 +248,13 @@ impl CallForward {
         &self,
         targets: &[Target],
         context: CheckContext<'_>,
-    ) -> Result<Connection, String> {
-        let mut reason = String::from("no target is declared");
+    ) -> Result<Connection, CheckError> {
+        let mut last_error = CheckError::NoTarget;
         for target in targets {
             let bundles = match trust::bundles(target, context.catalog) {
                 Ok(bundles) => bundles,
                 Err(missing) => {
-                    reason = format!("{target}: {missing}");
+                    last_error = CheckError::server(target, missing);
                     continue;
                 }
             };
@@ -263,25 +264,25 @@ impl CallForward {
             };
             let addresses = match found {
                 Ok(addresses) => addresses,
-                Err(text) => {
-                    reason = format!("{target}: {text}");
+                Err(error) => {
+                    last_error = CheckError::server(target, error);
                     continue;
                 }
             };
             for ip in addresses {
                 if let Err(forbidden) = context.catalog.check_next_hop(ip) {
-                    reason = format!("{target}: {forbidden}");
+                    last_error = CheckError::server(target, forbidden);
                     continue;
                 }
                 let address = SocketAddr::new(ip, target.port);
                 match Connection::open(target, address, context.hostname, &self.tls, &bundles).await
                 {
                     Ok(connection) => return Ok(connection),
-                    Err(text) => reason = format!("{target}: {text}"),
+                    Err(error) => last_error = CheckError::server(target, error),
                 }
             }
         }
-        Err(reason)
+        Err(last_error)
     }
 
     fn servers(&self, targets: &Arc<[Target]>) -> Arc<ServerPool> {
@@ -324,4 +325,40 @@ impl ServerPool {
             }
         }
     }
+}
+
+/// Why no server answered a recipient check.
+#[derive(Debug, thiserror::Error)]
+enum CheckError {
+    #[error("no target is declared")]
+    NoTarget,
+    #[error("no answer within {0:?}")]
+    Timeout(Duration),
+    #[error(transparent)]
+    PoolClosed(#[from] AcquireError),
+    /// The last server that was tried failed.
+    #[error("{server}: {error}")]
+    Server { server: String, error: ServerError },
+}
+
+impl CheckError {
+    fn server(server: &impl ToString, error: impl Into<ServerError>) -> CheckError {
+        CheckError::Server {
+            server: server.to_string(),
+            error: error.into(),
+        }
+    }
+}
+
+/// Why one server cannot be asked.
+#[derive(Debug, thiserror::Error)]
+enum ServerError {
+    #[error(transparent)]
+    MissingCa(#[from] MissingCa),
+    #[error(transparent)]
+    Resolve(#[from] ResolveHostError),
+    #[error(transparent)]
+    Forbidden(#[from] ForbiddenAddress),
+    #[error(transparent)]
+    Session(#[from] SessionError),
 }

@@ -100,7 +100,7 @@ pub enum EdgeError {
     Tls(io::Error),
     /// The CAs for recipient checks cannot be used.
     #[error(transparent)]
-    Ca(#[from] tls_client::CaError),
+    Ca(#[from] net::tls::CaError),
     /// No listen address is configured.
     #[error("no listen address is configured; name at least one")]
     NoListener,
@@ -154,7 +154,7 @@ pub fn start(
         chunk_after: config.chunk_after,
         runs: Default::default(),
     };
-    let clients = tls_client::TlsClients::new(config.tls_ca.as_deref())?;
+    let clients = net::tls::TlsClients::new(config.tls_ca.as_deref())?;
     let call_forward = CallForward::new(
         config.resolver.clone(),
         config.call_forward_timeout,

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use resource::{DeliverySettings, ProcessName, SmartHost, TlsPolicy};
 
-use crate::http::Proxies;
 use lease::FENCE_TIMEOUT;
 use lease::KEEPALIVE_INTERVAL;
+use net::http::Proxies;
 
 /// Startup config of a delivery node.
 #[derive(Clone, Debug)]
@@ -66,9 +66,6 @@ pub const IDLE_DEFAULT: Duration = Duration::from_secs(10);
 /// Port of the SMTP relay service (RFC 5321 section 4.5.4.2).
 pub const SMTP_PORT: u16 = 25;
 
-/// Port of HTTPS, over which MTA-STS policies are served (RFC 8461 section 3.3).
-pub const POLICY_PORT: u16 = 443;
-
 impl Config {
     /// Creates a config with the defaults for an internet-facing relay.
     pub fn new(
@@ -84,7 +81,7 @@ impl Config {
             own_names: Vec::new(),
             own_listen: Vec::new(),
             smtp_port: SMTP_PORT,
-            policy_port: POLICY_PORT,
+            policy_port: net::sts::HTTPS_PORT,
             ipv4_only: false,
             smart_host_any_certificate: false,
             tls_ca: None,

@@ -19,7 +19,6 @@ mod connect;
 mod content;
 mod describe;
 mod housekeeping;
-pub mod http;
 mod intake;
 mod lifecycle;
 mod limits;
@@ -34,6 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dns::Resolver;
+use net::tls::{CaError, TlsClients};
 use proto::v1;
 use resource::Catalog;
 use rpc::QueueClient;
@@ -42,11 +42,9 @@ use tokio_util::sync::CancellationToken;
 
 pub use config::{Config, IDLE_DEFAULT, SMTP_PORT};
 pub use connect::credentials::{Credential, Credentials};
-pub use connect::tls::{CaError, CertificateRejection, TlsClients};
 pub use content::dkim::{Algorithm, MissingKey, SigningKey, SigningKeys, watch_keys};
 pub use describe::{COUNTERS, describe_metrics, report_unusable_keys};
 pub use outcome::journal::{Directory, Error as JournalError, Journal, JournalStorage, Replay};
-pub use route::sts;
 
 use crate::connect::login::Logins;
 use crate::connect::tls::{NextHopTls, Trust};

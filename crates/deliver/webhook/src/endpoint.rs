@@ -7,23 +7,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use delivery::TlsClients;
-use delivery::http::{Dialer, Proxies, Url};
 use dns::Resolver;
 use events::{Event, Filter};
-use http_body_util::Full;
-use hyper::Request;
-use hyper::header::{CONTENT_TYPE, HOST, USER_AGENT};
+use hyper::Method;
+use hyper::header::{CONTENT_TYPE, USER_AGENT};
 use ipnet::IpNet;
 use metrics::{Counter, Gauge, counter, gauge};
+use net::http::{Dialer, Proxies, Request, Url};
+use net::tls::TlsClients;
 use parking_lot::{Mutex, MutexGuard};
 use resource::{CaBundle, Sink};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_rustls::TlsConnector;
+use util::clock::unix_ms;
 
 use crate::connection::Connection;
-use crate::now_ms;
+use crate::error::{ConfigError, PostError};
 use crate::response::{Outcome, Verdict};
 use crate::signature::Signer;
 
@@ -49,42 +48,44 @@ pub(crate) struct Settings {
     pub pool_ca: Option<CaBundle>,
 }
 
-/// The parsed URL, TLS connector and signer used for requests.
+/// The parsed URL, trusted CAs and signer used for requests.
 struct Target {
     url: Url,
-    tls: TlsConnector,
+    tls: TlsClients,
     signer: Signer,
 }
 
 impl Target {
-    fn new(settings: &Settings, tls_ca: Option<&Path>) -> Result<Target, String> {
-        let url = Url::parse_allowing_http(&settings.sink.url)
-            .map_err(|reason| format!("the sink's URL cannot be used: {reason}"))?;
-        let secret = settings.sink.secrets.as_ref().ok_or("this node has no signing secret for the sink; check the sink's Secret and `postroad config status`")?;
+    fn new(settings: &Settings, tls_ca: Option<&Path>) -> Result<Target, ConfigError> {
+        let url = Url::parse_allowing_http(&settings.sink.url)?;
+        let secret = settings
+            .sink
+            .secrets
+            .as_ref()
+            .ok_or(ConfigError::NoSecret)?;
         let ca = secret
             .ca
             .iter()
             .chain(settings.pool_ca.as_deref().unwrap_or_default())
             .filter_map(|der| keys::Certificate::from_der(der));
-        let tls = TlsClients::trusting(tls_ca, ca.collect()).map_err(|error| error.to_string())?;
+        let tls = TlsClients::trusting(tls_ca, ca.collect())?;
         Ok(Target {
             url,
-            tls: tls.verified.into(),
+            tls,
             signer: Signer::new(&secret.keys),
         })
     }
 
-    fn request(&self, id: &str, body: Bytes) -> Result<Request<Full<Bytes>>, String> {
-        let timestamp = now_ms() / 1000;
-        Request::post(self.url.path.as_str())
-            .header(HOST, self.url.authority.as_str())
+    fn request(&self, id: &str, body: Bytes) -> Result<Request, hyper::http::Error> {
+        let timestamp = util::clock::unix_seconds();
+        self.url
+            .request(Method::POST)
             .header(USER_AGENT, concat!("Postroad/", env!("CARGO_PKG_VERSION")))
             .header(CONTENT_TYPE, "application/json")
             .header("webhook-id", id)
             .header("webhook-timestamp", timestamp)
             .header("webhook-signature", self.signer.sign(id, timestamp, &body))
-            .body(Full::new(body))
-            .map_err(|error| format!("the sink's URL cannot be used: {error}"))
+            .body(body)
     }
 }
 
@@ -108,7 +109,7 @@ pub(crate) struct Endpoint {
     sent: Counter,
     failures: Counter,
     lag: Gauge,
-    target: Result<Target, String>,
+    target: Result<Target, Arc<ConfigError>>,
     resolver: Resolver,
     proxies: Proxies,
     permits: Semaphore,
@@ -133,7 +134,7 @@ impl Endpoint {
             sent: counter!("postroad_webhook_events_total", "sink" => name.clone()),
             failures: counter!("postroad_webhook_failures_total", "sink" => name.clone()),
             lag: gauge!("postroad_webhook_lag_seconds", "sink" => name.clone()),
-            target: Target::new(&settings, tls_ca),
+            target: Target::new(&settings, tls_ca).map_err(Arc::new),
             permits: Semaphore::new(CONNECTIONS_MAX),
             succeeded: Notify::new(),
             state: Mutex::default(),
@@ -157,10 +158,11 @@ impl Endpoint {
     }
 
     /// Returns a configuration problem that is detectable without a request.
-    pub fn config_problem(&self) -> Option<String> {
-        match self.settings.has_history {
-            true => self.target.as_ref().err().cloned(),
-            false => Some("the history is off; set `events.days` of the RelayCluster".into()),
+    pub fn config_problem(&self) -> Option<Arc<ConfigError>> {
+        if self.settings.has_history {
+            self.target.as_ref().err().cloned()
+        } else {
+            Some(Arc::new(ConfigError::HistoryOff))
         }
     }
 
@@ -186,7 +188,7 @@ impl Endpoint {
     pub async fn post(&self, id: &str, body: Bytes) -> Outcome {
         // Boxed, because the state of a TLS handshake would otherwise be part of every idle stream.
         let outcome = Box::pin(self.exchange(id, body)).await;
-        let outcome = outcome.unwrap_or_else(|reason| Outcome::unavailable(&reason));
+        let outcome = outcome.unwrap_or_else(|error| Outcome::unavailable(&error.to_string()));
         if outcome.verdict == Verdict::Accepted {
             self.succeeded.notify_waiters();
             return outcome;
@@ -205,8 +207,11 @@ impl Endpoint {
         outcome
     }
 
-    async fn exchange(&self, id: &str, body: Bytes) -> Result<Outcome, String> {
-        let target = self.target.as_ref().map_err(String::clone)?;
+    async fn exchange(&self, id: &str, body: Bytes) -> Result<Outcome, PostError> {
+        let target = self
+            .target
+            .as_ref()
+            .map_err(|error| PostError::Config(error.clone()))?;
         let _permit = self.permits.acquire().await;
         let pooled = self.state().idle.pop().filter(Connection::is_reusable);
         if let Some(connection) = pooled {
@@ -229,8 +234,8 @@ impl Endpoint {
     async fn send(
         &self,
         mut connection: Connection,
-        request: Request<Full<Bytes>>,
-    ) -> Result<Outcome, String> {
+        request: Request,
+    ) -> Result<Outcome, PostError> {
         let outcome = connection.send(request).await?;
         if connection.is_reusable() {
             self.state().idle.push(connection);
@@ -268,7 +273,7 @@ impl Endpoint {
         state.idle.retain(Connection::is_reusable);
         state.oldest_ms.insert(shard, oldest_ms);
         let oldest = state.oldest_ms.values().filter(|ms| **ms != 0).min();
-        let lag_ms = oldest.map_or(0, |ms| now_ms().saturating_sub(*ms));
+        let lag_ms = oldest.map_or(0, |ms| unix_ms().saturating_sub(*ms));
         self.lag.set(lag_ms as f64 / 1000.0);
     }
 

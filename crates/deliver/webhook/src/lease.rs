@@ -12,8 +12,8 @@ use rpc::CallError;
 use rpc::client::{RECORD_WRITE_BYTES_MAX, WriteOutcome};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
+use util::clock::unix_ms;
 
-use crate::now_ms;
 use crate::stored::{OWNER_KEY, Owner, Shard, delete, put};
 
 /// How often the owner renews the lease and commits cursors. A crash resends the events of this
@@ -135,7 +135,7 @@ impl Lease {
         let records = self.shard.queue.records();
         loop {
             let began = Instant::now();
-            self.owner.renewed_ms = now_ms();
+            self.owner.renewed_ms = unix_ms();
             let mut all = writes.to_vec();
             all.push(v1::RecordWrite {
                 expected: Some(self.revision),

@@ -3,7 +3,6 @@
 //! ```text
 //! outbox.rs     what to send next, when to retry, what is a dead letter     (pure)
 //! response.rs   what a response means                                       (pure)
-//! guard.rs      which addresses may be called                               (pure)
 //! signature.rs  signatures after Standard Webhooks                          (pure)
 //! stored.rs     leases, cursors, dead letters and requests as records
 //! node.rs       follows the declared sinks
@@ -12,17 +11,19 @@
 //! feed.rs       reads the shard's events once for all sinks
 //! stream.rs     drives the outbox of one sink and shard
 //! endpoint.rs   one sink's receiver; connection.rs speaks HTTP to it
+//! error.rs      why a request could not be made
 //! requests.rs   test and redelivery, for `postroad sink`
 //! ```
 //!
-//! **Invariant:** a cursor passes an event only after the receiver accepted it or it is stored as a dead letter. The order of first
-//! arrivals therefore does not depend on the lease, which only prevents duplicates.
+//! **Invariant:** a cursor passes an event only after the receiver accepted it or it is stored as a
+//! dead letter. The order of first arrivals therefore does not depend on the lease, which only
+//! prevents duplicates.
 
 mod connection;
 mod describe;
 mod endpoint;
+mod error;
 mod feed;
-mod guard;
 mod lease;
 mod node;
 mod outbox;
@@ -37,9 +38,3 @@ mod stream;
 
 pub use describe::describe_metrics;
 pub use node::Webhooks;
-
-/// Milliseconds since the Unix epoch.
-fn now_ms() -> u64 {
-    let elapsed = std::time::UNIX_EPOCH.elapsed();
-    elapsed.map_or(0, |elapsed| elapsed.as_millis() as u64)
-}

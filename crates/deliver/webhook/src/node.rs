@@ -5,18 +5,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use delivery::http::Proxies;
 use dns::Resolver;
+use net::http::Proxies;
 use resource::Catalog;
 use rpc::{CallError, QueueClient};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use util::clock::unix_ms;
 
 use crate::endpoint::{Endpoint, Endpoints, Settings};
 use crate::lease::{Lease, LeaseObserver, POLL_INTERVAL};
-use crate::now_ms;
 use crate::owner::ShardOwner;
 use crate::stored::{OWNER_KEY, Owner, Shard};
 
@@ -98,7 +98,7 @@ impl Webhooks {
             let start_ms = match endpoints.get(&name) {
                 Some(known) if known.settings == settings => return (name, known.clone()),
                 Some(known) => known.start_ms,
-                None => now_ms().saturating_sub(START_MARGIN_MS),
+                None => unix_ms().saturating_sub(START_MARGIN_MS),
             };
             changed = true;
             let endpoint = Endpoint::new(

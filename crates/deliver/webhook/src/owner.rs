@@ -9,15 +9,16 @@ use rpc::CallError;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
+use util::clock::unix_ms;
 
 use crate::endpoint::Endpoints;
 use crate::feed::{self, Feed};
 use crate::lease::{Lease, RENEW_INTERVAL};
+use crate::requests;
 use crate::stored::{
     Action, CURSOR_PREFIX, Cursor, DEAD_LETTER_TTL_MS, REQUEST_PREFIX, Request, Shard, put,
 };
 use crate::stream::Stream;
-use crate::{now_ms, requests};
 
 /// Commit interval for cursors that only skipped filtered-out events. A new owner rereads those
 /// events.
@@ -111,7 +112,7 @@ impl ShardOwner {
         if !same_feed {
             self.feed = filter.map(|filter| Arc::new(Feed::start(self.shard.clone(), filter)));
         }
-        let now = now_ms();
+        let now = unix_ms();
         self.committed
             .retain(|_, known| known.expires_ms == 0 || known.expires_ms > now);
         self.streams.retain(|name, stream| {
@@ -199,7 +200,7 @@ impl ShardOwner {
             if let Some(cursor) = self.stopped.remove(name) {
                 known.cursor = cursor;
             }
-            let end_ms = (!declared).then(|| now_ms() + DELETED_GRACE_MS);
+            let end_ms = (!declared).then(|| unix_ms() + DELETED_GRACE_MS);
             let mut writes = Vec::new();
             for letter in self.shard.dead_letters(name).await? {
                 let usual_ms = letter.value.time_ms + DEAD_LETTER_TTL_MS;

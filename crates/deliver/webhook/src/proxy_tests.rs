@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use delivery::http::Proxies;
 use dns::{Resolver, Scripted};
+use net::http::Proxies;
 use parking_lot::Mutex;
 use resource::{Sink, SinkSecrets};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};

@@ -6,15 +6,38 @@ use std::time::{Duration, Instant};
 
 use events::Event;
 use proto::v1;
+use rpc::CallError;
+use util::clock::unix_ms;
 
 use crate::endpoint::Endpoint;
-use crate::now_ms;
+use crate::error::ConfigError;
 use crate::response::{Verdict, one_line};
 use crate::stored::{Action, Answer, Request, Shard, StoredRecord, delete, put};
 
 /// A redelivery starts no new HTTP request after this time, because the CLI command is waiting for
 /// the result.
 const REDELIVERY_TIME_MAX: Duration = Duration::from_secs(45);
+
+/// Why a `postroad sink` command failed.
+#[derive(Debug, thiserror::Error)]
+enum CommandError {
+    #[error("the sink is not declared on this node; see `postroad config status`")]
+    UnknownSink,
+    #[error("this node does not know the command; upgrade it")]
+    UnknownAction,
+    #[error(transparent)]
+    Config(Arc<ConfigError>),
+    #[error(transparent)]
+    Queue(#[from] CallError),
+    /// This version cannot decode the event of a dead letter.
+    #[error(transparent)]
+    UnreadableEvent(Box<dyn std::error::Error + Send + Sync>),
+    /// Holds the description of the receiver's response, or of why there was none.
+    #[error("{0}")]
+    NotAccepted(String),
+    #[error("the receiver is slow; run the command again for the rest")]
+    TooSlow,
+}
 
 /// Executes a request and stores the response. For a replay, the lease owner has already committed
 /// the cursor.
@@ -25,16 +48,14 @@ pub(crate) async fn handle_request(
     mut request: StoredRecord<Request>,
 ) {
     let result = match (endpoint, request.value.action) {
-        (None, _) => {
-            Err("the sink is not declared on this node; see `postroad config status`".into())
-        }
-        (_, None) => Err("this node does not know the command; upgrade it".into()),
+        (None, _) => Err(CommandError::UnknownSink),
+        (_, None) => Err(CommandError::UnknownAction),
         (Some(endpoint), Some(Action::Test(()))) => test(&endpoint, &node).await,
         (Some(endpoint), Some(Action::Redeliver(()))) => redeliver(&shard, &endpoint).await,
         (Some(_), Some(Action::Replay(_))) => Ok(String::new()),
     };
     let ok = result.is_ok();
-    let (Ok(text) | Err(text)) = result;
+    let text = result.unwrap_or_else(|error| error.to_string());
     request.value.answer = Some(Answer {
         node,
         ok,
@@ -50,14 +71,14 @@ pub(crate) async fn handle_request(
     }
 }
 
-async fn test(endpoint: &Endpoint, node: &str) -> Result<String, String> {
+async fn test(endpoint: &Endpoint, node: &str) -> Result<String, CommandError> {
     if let Some(problem) = endpoint.config_problem() {
-        return Err(problem);
+        return Err(CommandError::Config(problem));
     }
     let id = format!("test-{:016x}", rand::random::<u64>());
     let event = Event {
-        time_ms: now_ms(),
-        accepted_ms: now_ms(),
+        time_ms: unix_ms(),
+        accepted_ms: unix_ms(),
         recipient: "recipient@example.net".into(),
         sender: "sender@example.com".into(),
         tenant: endpoint.settings.sink.namespace.as_str().into(),
@@ -70,31 +91,31 @@ async fn test(endpoint: &Endpoint, node: &str) -> Result<String, String> {
     let outcome = endpoint.post(&id, format!("[{json}]").into()).await;
     match outcome.verdict {
         Verdict::Accepted => Ok(outcome.text),
-        _ => Err(outcome.text),
+        _ => Err(CommandError::NotAccepted(outcome.text)),
     }
 }
 
 /// Sends each dead letter in its own request and deletes the accepted ones.
-async fn redeliver(shard: &Shard, endpoint: &Endpoint) -> Result<String, String> {
+async fn redeliver(shard: &Shard, endpoint: &Endpoint) -> Result<String, CommandError> {
     let began = Instant::now();
-    let letters = shard
-        .dead_letters(&endpoint.name)
-        .await
-        .map_err(|error| error.to_string())?;
+    let letters = shard.dead_letters(&endpoint.name).await?;
     let mut result = Ok(String::new());
     for letter in letters {
         if began.elapsed() > REDELIVERY_TIME_MAX {
-            return Err("the receiver is slow; run the command again for the rest".into());
+            return Err(CommandError::TooSlow);
         }
-        let events = [Arc::new(letter.value.to_event()?)];
+        let event = letter.value.to_event();
+        let events =
+            [Arc::new(event.map_err(|error| {
+                CommandError::UnreadableEvent(error.into())
+            })?)];
         let outcome = endpoint.post_events(&events, rand::random()).await;
         match outcome.verdict {
-            Verdict::Accepted => shard
-                .write(delete(&letter.key))
-                .await
-                .map_err(|error| error.to_string())?,
-            Verdict::Refused | Verdict::TooLarge => result = Err(outcome.text),
-            Verdict::Unavailable => return Err(outcome.text),
+            Verdict::Accepted => shard.write(delete(&letter.key)).await?,
+            Verdict::Refused | Verdict::TooLarge => {
+                result = Err(CommandError::NotAccepted(outcome.text))
+            }
+            Verdict::Unavailable => return Err(CommandError::NotAccepted(outcome.text)),
         }
     }
     result

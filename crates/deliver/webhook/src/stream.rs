@@ -11,10 +11,10 @@ use rpc::CallError;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
+use util::clock::unix_ms;
 
 use crate::endpoint::Endpoint;
 use crate::feed::{Feed, READ_RETRY};
-use crate::now_ms;
 use crate::outbox::{Outbox, Step};
 use crate::response::{Outcome, Verdict, one_line};
 use crate::stored::{Cursor, DEAD_LETTER_PREFIX, DEAD_LETTER_TTL_MS, DeadLetter, Shard, put};
@@ -43,7 +43,10 @@ impl Stream {
         mut cursor: Cursor,
     ) -> Stream {
         cursor.suspended = endpoint.settings.sink.suspended;
-        cursor.problem = endpoint.config_problem().unwrap_or_default();
+        cursor.problem = endpoint
+            .config_problem()
+            .map(|error| error.to_string())
+            .unwrap_or_default();
         cursor.oldest_ms = 0;
         let (progress, cursor) = watch::channel(cursor);
         let task = feed.zip(endpoint.filter()).map(|(feed, filter)| {
@@ -178,7 +181,7 @@ impl Sender {
         }
         let mut letter = DeadLetter {
             event: Some(event.into()),
-            time_ms: now_ms(),
+            time_ms: unix_ms(),
             response: self.progress.borrow().problem.clone(),
         };
         // Only extremely long texts overflow a record. Truncate the response first, then drop the
@@ -213,7 +216,7 @@ impl Sender {
     fn record_problem(&self, error: Option<&CallError>) {
         let problem = error
             .map(|error| one_line(&error.to_string()))
-            .or_else(|| self.endpoint.config_problem());
+            .or_else(|| Some(self.endpoint.config_problem()?.to_string()));
         self.progress
             .send_modify(|cursor| cursor.problem = problem.unwrap_or_default());
     }

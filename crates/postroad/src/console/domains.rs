@@ -139,7 +139,7 @@ async fn check(State(console): State<Console>, uri: Uri) -> Response {
 
 async fn examine(console: &Console, name: &str) -> Result<(String, Vec<Finding>), Failure> {
     let mut subject = Subject {
-        domain: resource::parse_domain(name).map_err(Failure::Usage)?,
+        domain: resource::parse_domain(name).map_err(Failure::usage)?,
         ..Subject::default()
     };
     let dir = directory(console).map(Path::to_owned);
@@ -163,9 +163,9 @@ async fn examine(console: &Console, name: &str) -> Result<(String, Vec<Finding>)
         }
         let doctor = Doctor {
             resolver: resolver.unwrap_or_else(Resolver::system),
-            tls: delivery::TlsClients::new(None).map_err(Failure::failed)?,
-            proxies: delivery::http::Proxies::from_env(),
-            policy_port: delivery::sts::HTTPS_PORT,
+            tls: net::tls::TlsClients::new(None).map_err(Failure::failed)?,
+            proxies: net::http::Proxies::from_env(),
+            policy_port: net::sts::HTTPS_PORT,
         };
         let findings = runtime.block_on(doctor.examine(&subject));
         Ok((subject.domain, findings))

@@ -53,7 +53,7 @@ pub fn delivery(
         keys,
         credentials,
     } = followed;
-    config.proxies = delivery::http::Proxies::from_env();
+    config.proxies = net::http::Proxies::from_env();
     let webhooks = webhook::Webhooks {
         node: config.name.clone(),
         queue: queue.clone(),

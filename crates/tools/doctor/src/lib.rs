@@ -17,9 +17,9 @@ mod sts;
 
 use std::net::IpAddr;
 
-use delivery::TlsClients;
 use dns::Resolver;
 use futures::future::{join, join_all, join4};
+use net::tls::TlsClients;
 use resource::dkim::PublicKey;
 
 pub use finding::{Check, Finding, PolicyFile, Verdict};
@@ -63,10 +63,10 @@ pub struct Doctor {
     /// The resolver for all DNS lookups.
     pub resolver: Resolver,
     /// The proxies for fetching MTA-STS policies.
-    pub proxies: delivery::http::Proxies,
+    pub proxies: net::http::Proxies,
     /// TLS clients with the CAs trusted for MTA-STS policy hosts.
     pub tls: TlsClients,
-    /// The policy host's port: [`delivery::sts::HTTPS_PORT`], except in tests.
+    /// The policy host's port: [`net::sts::HTTPS_PORT`], except in tests.
     pub policy_port: u16,
 }
 

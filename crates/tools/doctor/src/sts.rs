@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use delivery::sts::{FetchError, fetch};
 use futures::future::join;
+use net::sts::fetch;
 use tls_policy::sts::{self, Mode, Policy, RecordError};
 
 use crate::finding::FindingBuilder;
@@ -74,14 +74,14 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
     let mut policy = match fetch(domain, resolver, proxies, &doctor.tls, port).await {
         Ok(policy) => policy,
         Err(_) if is_missing => return serve(Verdict::Warn, unprotected.to_owned(), first),
-        Err(FetchError::InvalidResponse(reason)) => {
+        Err(reason) if !reason.is_temporary() => {
             return serve(
                 Verdict::Fail,
                 format!("no policy from {host}: {reason}"),
                 first,
             );
         }
-        Err(FetchError::Unavailable(reason)) => {
+        Err(reason) => {
             let remedy = format!("Check that {host} answers HTTPS from here, and try again.");
             return about.fault(
                 Verdict::Unknown,

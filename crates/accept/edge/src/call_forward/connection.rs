@@ -1,13 +1,14 @@
 //! An SMTP connection used only for recipient checks. It never carries a message.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use message::{Mailbox, Reply, ReplyParser};
+use message::{Mailbox, Reply, ReplyError, ReplyParser};
+use net::tls::{CertificateRejection, ClientCache};
 use resource::{CaBundle, Catalog, Target, TlsPolicy};
 use rustls_pki_types::ServerName;
 use smtp::extension::Extensions;
-use tls_client::{CertificateRejection, ClientCache};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -26,8 +27,38 @@ const QUIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Wire = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// An SMTP or LMTP session that is ready for MAIL. Errors are human-readable and leave the
-/// connection unusable.
+/// Why a session with a server failed. Each message follows the server's name.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SessionError {
+    #[error("no connection within {CONNECT_TIMEOUT:?}")]
+    ConnectTimeout,
+    #[error("no connection: {0}")]
+    Connect(io::Error),
+    #[error("it offers no STARTTLS, and its target says that TLS must be")]
+    NoStartTls,
+    #[error("TLS within TLS")]
+    NestedTls,
+    #[error("no TLS: {}", describe_handshake_error(.0))]
+    Handshake(io::Error),
+    #[error("the connection broke: {0}")]
+    Io(io::Error),
+    /// The stream ended, or [`REPLY_BYTES_MAX`] was reached, before the end of the reply.
+    #[error("it closed the connection, or said too much")]
+    Truncated,
+    #[error(transparent)]
+    InvalidReply(#[from] ReplyError),
+    #[error("it said: {0}")]
+    Refused(Reply),
+}
+
+fn describe_handshake_error(error: &io::Error) -> String {
+    match CertificateRejection::from_io_error(error) {
+        Some(rejection) => rejection.with_advice(),
+        None => error.to_string(),
+    }
+}
+
+/// An SMTP or LMTP session that is ready for MAIL. Any error leaves the connection unusable.
 #[derive(Debug)]
 pub(super) struct Connection {
     wire: BufReader<Wire>,
@@ -46,10 +77,10 @@ impl Connection {
         hostname: &str,
         tls: &ClientCache,
         ca_bundles: &[CaBundle],
-    ) -> Result<Connection, String> {
+    ) -> Result<Connection, SessionError> {
         let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-        let socket = socket.map_err(|_| format!("no connection within {CONNECT_TIMEOUT:?}"))?;
-        let socket = socket.map_err(|error| format!("no connection: {error}"))?;
+        let socket = socket.map_err(|_| SessionError::ConnectTimeout)?;
+        let socket = socket.map_err(SessionError::Connect)?;
         let _ = socket.set_nodelay(true);
         let mut connection = Connection {
             wire: BufReader::new(Either::Left(socket)),
@@ -71,7 +102,7 @@ impl Connection {
             connection = connection.upgrade_to_tls(target, address.ip(), tls).await?;
             connection.hello(hostname).await?;
         } else if matches!(target.tls, TlsPolicy::Encrypted | TlsPolicy::Required) {
-            return Err("it offers no STARTTLS, and its target says that TLS must be".into());
+            return Err(SessionError::NoStartTls);
         }
         Ok(connection)
     }
@@ -87,9 +118,9 @@ impl Connection {
         target: &Target,
         ip: IpAddr,
         tls: &ClientCache,
-    ) -> Result<Connection, String> {
+    ) -> Result<Connection, SessionError> {
         let Either::Left(socket) = self.wire.into_inner() else {
-            return Err("TLS within TLS".into());
+            return Err(SessionError::NestedTls);
         };
         let host = target.host.to_string();
         let name = ServerName::try_from(host.trim_end_matches('.').to_owned());
@@ -102,17 +133,14 @@ impl Connection {
         };
         let connector = TlsConnector::from(config);
         let stream = connector.connect(name, socket).await;
-        let stream = stream.map_err(|error| match CertificateRejection::from_io_error(&error) {
-            Some(untrusted) => format!("no TLS: {}", untrusted.with_advice()),
-            None => format!("no TLS: {error}"),
-        })?;
+        let stream = stream.map_err(SessionError::Handshake)?;
         Ok(Connection {
             wire: BufReader::new(Either::Right(Box::new(stream))),
             ..self
         })
     }
 
-    async fn hello(&mut self, hostname: &str) -> Result<Extensions, String> {
+    async fn hello(&mut self, hostname: &str) -> Result<Extensions, SessionError> {
         let verb = if self.target.lmtp { "LHLO" } else { "EHLO" };
         let reply = self.command(&format!("{verb} {hostname}")).await?;
         if reply.is_permanent() && !self.target.lmtp {
@@ -127,7 +155,7 @@ impl Connection {
 
     /// Returns the server's reply to RCPT. Uses the null sender, because the server would also
     /// check a real one.
-    pub async fn check_recipient(&mut self, recipient: &Mailbox) -> Result<Reply, String> {
+    pub async fn check_recipient(&mut self, recipient: &Mailbox) -> Result<Reply, SessionError> {
         self.command("MAIL FROM:<>")
             .await
             .and_then(require_success)?;
@@ -139,7 +167,7 @@ impl Connection {
     }
 
     /// Sends RSET to prepare for the next check.
-    pub async fn reset(&mut self) -> Result<(), String> {
+    pub async fn reset(&mut self) -> Result<(), SessionError> {
         self.command("RSET").await.and_then(require_success)?;
         self.last_used = Instant::now();
         Ok(())
@@ -149,26 +177,28 @@ impl Connection {
         let _ = timeout(QUIT_TIMEOUT, self.command("QUIT")).await;
     }
 
-    async fn command(&mut self, line: &str) -> Result<Reply, String> {
-        let broke = |error| format!("the connection broke: {error}");
+    async fn command(&mut self, line: &str) -> Result<Reply, SessionError> {
         let line = format!("{line}\r\n");
-        self.wire.write_all(line.as_bytes()).await.map_err(broke)?;
-        self.wire.flush().await.map_err(broke)?;
+        self.wire
+            .write_all(line.as_bytes())
+            .await
+            .map_err(SessionError::Io)?;
+        self.wire.flush().await.map_err(SessionError::Io)?;
         self.reply().await
     }
 
-    async fn reply(&mut self) -> Result<Reply, String> {
+    async fn reply(&mut self) -> Result<Reply, SessionError> {
         let mut parser = ReplyParser::default();
         let mut input = (&mut self.wire).take(REPLY_BYTES_MAX);
         loop {
             let mut line = Vec::new();
             let read = input.read_until(b'\n', &mut line).await;
-            read.map_err(|error| format!("the connection broke: {error}"))?;
+            read.map_err(SessionError::Io)?;
             let Some(line) = line.strip_suffix(b"\n") else {
-                return Err("it closed the connection, or said too much".into());
+                return Err(SessionError::Truncated);
             };
             let line = line.strip_suffix(b"\r").unwrap_or(line);
-            if let Some(reply) = parser.push(line).map_err(|error| error.to_string())? {
+            if let Some(reply) = parser.push(line)? {
                 return Ok(reply);
             }
         }
@@ -176,9 +206,10 @@ impl Connection {
 }
 
 /// Returns the reply if it is 2xx, and an error otherwise.
-fn require_success(reply: Reply) -> Result<Reply, String> {
-    match reply.is_success() {
-        true => Ok(reply),
-        false => Err(format!("it said: {reply}")),
+fn require_success(reply: Reply) -> Result<Reply, SessionError> {
+    if reply.is_success() {
+        Ok(reply)
+    } else {
+        Err(SessionError::Refused(reply))
     }
 }

@@ -1,7 +1,7 @@
 //! Which CA bundles apply to the connection of a recipient check.
 
+use net::tls::MissingCa;
 use resource::{CaBundle, Catalog, Target};
-use tls_client::MissingCa;
 
 /// The bundles of the delivery pools, and the one that the target names.
 pub(super) fn bundles(target: &Target, catalog: &Catalog) -> Result<Vec<CaBundle>, MissingCa> {

@@ -10,6 +10,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
+use net::io_error::cause;
 use resource::{CaBundle, TlsPolicy};
 use smtp::client::{Answer, Config, Failure, Outcome, Output, Question, Session, Stage};
 use smtp::extension::Extensions;
@@ -23,7 +24,6 @@ use tokio_util::io::poll_read_buf;
 use crate::attempt::AttemptInfo;
 use crate::clock::now;
 use crate::connect::hello;
-use crate::connect::io_error::cause;
 use crate::connect::login::Login;
 use crate::connect::tls::{ClientCertificate, NextHopTls, TlsConnection};
 use crate::route::Hop;
@@ -145,7 +145,7 @@ impl Connection {
             TlsPolicy::Implicit => {
                 let own = login.and_then(|login| login.certificate.as_ref());
                 let secured = tls.handshake(&hop, own, socket).await;
-                let (socket, tls) = secured.map_err(OpenError::Tls)?;
+                let (socket, tls) = secured.map_err(|error| OpenError::Tls(error.to_string()))?;
                 (Session::over_tls(config, now()), Either::Right(socket), tls)
             }
             _ => {
@@ -211,7 +211,8 @@ impl Connection {
         };
         let own = self.login.as_ref();
         let own = own.and_then(|login| login.certificate.as_ref());
-        let (socket, facts): TlsConnection = tls.handshake(&self.hop, own, socket).await?;
+        let secured = tls.handshake(&self.hop, own, socket).await;
+        let (socket, facts): TlsConnection = secured.map_err(|error| error.to_string())?;
         self.socket = Either::Right(socket);
         self.tls = facts;
         self.session.answer(Answer::Secured, now());

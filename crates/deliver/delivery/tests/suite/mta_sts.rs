@@ -1,8 +1,8 @@
 //! Tests how MTA-STS policies affect delivery, and which policy host responses are valid.
 
-use delivery::TlsClients;
-use delivery::sts::{FetchError, fetch};
 use dns::{Answer, Resolver};
+use net::sts::fetch;
+use net::tls::TlsClients;
 use resource::MtaSts;
 
 use crate::support::chains::Ca;
@@ -276,7 +276,7 @@ async fn policy_fetch_rejects_invalid_responses() {
     let mut all = TlsPolicyEnv::new().await;
     let tls = TlsClients::new(all.config().tls_ca.as_deref()).unwrap();
     let (resolver, port) = (Resolver::scripted(all.world.dns.clone()), all.world.port);
-    let direct = delivery::http::Proxies::default();
+    let direct = net::http::Proxies::default();
     let host = all.publish("a.test", "enforce", "mx.a.test").await;
     let found = fetch("a.test", &resolver, &direct, &tls, port)
         .await
@@ -312,11 +312,7 @@ async fn policy_fetch_rejects_invalid_responses() {
         let error = fetch("a.test", &resolver, &direct, &tls, port)
             .await
             .unwrap_err();
-        assert_eq!(
-            matches!(error, FetchError::InvalidResponse(_)),
-            lasts,
-            "{error:?}"
-        );
+        assert_eq!(!error.is_temporary(), lasts, "{error:?}");
         assert!(error.to_string().contains(part), "{error:?}");
         assert_eq!(host.fetches(), n + 2);
     }
@@ -331,7 +327,7 @@ async fn policy_fetch_rejects_invalid_responses() {
             .await
             .unwrap_err();
         assert!(
-            matches!(&error, FetchError::InvalidResponse(text) if text.contains("certificate")),
+            !error.is_temporary() && error.to_string().contains("certificate"),
             "{error:?}"
         );
         assert_eq!(host.fetches(), 0);

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use delivery::http::{Proxies, Url};
 use dns::AddressAnswer;
+use net::http::{Proxies, Url};
 use parking_lot::Mutex;
 use proto::v1::{Handout, Verdict};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional};

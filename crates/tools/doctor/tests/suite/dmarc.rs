@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use delivery::TlsClients;
 use dns::{Resolver, Scripted};
 use doctor::Verdict::{Fail, Pass, Unknown, Warn};
 use doctor::{Check, Doctor, Finding, Selector, Subject};
+use net::tls::TlsClients;
 
 const OWN: &str = "_dmarc.news.eu.shop.example";
 const PARENT: &str = "_dmarc.eu.shop.example";

@@ -4,9 +4,9 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use delivery::TlsClients;
 use dns::Resolver;
 use doctor::{Doctor, Finding, Selector, Subject};
+use net::tls::TlsClients;
 use parking_lot::Mutex;
 use resource::dkim::PublicKey;
 use rustls::ServerConfig;

@@ -145,9 +145,9 @@ impl Logins {
                 let asked = self
                     .tokens
                     .get(client, &declared.credential, &credential, network);
-                let token = asked.await.map_err(|text| CredentialError {
+                let token = asked.await.map_err(|error| CredentialError {
                     reason: Reason::NoToken,
-                    text,
+                    text: error.to_string(),
                 })?;
                 let text = token.text.clone();
                 let with = sasl::client::Credentials::Token {
@@ -311,7 +311,7 @@ fn own_certificate(
     tls: &NextHopTls,
 ) -> Result<ClientCertificate, CredentialError> {
     let found = credential.certificate.as_ref();
-    let found = found.ok_or("holds no certificate (tls.crt and tls.key)");
+    let found = found.ok_or(crate::connect::tls::ClientCertificateError::Missing);
     let own = found.and_then(|certificate| tls.client_certificate(certificate));
     own.map_err(|why| CredentialError {
         reason: Reason::NoSecret,

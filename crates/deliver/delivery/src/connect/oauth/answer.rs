@@ -5,6 +5,8 @@ use std::time::Duration;
 use sasl::Secret;
 use serde_json::Value;
 
+use super::error::RequestError;
+
 /// Token lifetime if the response has none. Matches what providers typically grant.
 const LIFETIME_DEFAULT: Duration = Duration::from_secs(3600);
 /// Upper bound on a token's lifetime, regardless of the response.
@@ -37,7 +39,7 @@ pub(super) fn parse_response(
     is_success: bool,
     body: &[u8],
     secrets: &[Secret],
-) -> Result<TokenResponse, String> {
+) -> Result<TokenResponse, RequestError> {
     let answer: Value = serde_json::from_slice(body).unwrap_or_default();
     let field = |name: &str| answer.get(name).and_then(Value::as_str);
     let text = |name: &str, bytes| sanitize(field(name), bytes, secrets);
@@ -45,14 +47,14 @@ pub(super) fn parse_response(
     if !is_success || !error.is_empty() {
         let description = text("error_description", DESCRIPTION_BYTES_MAX);
         return Err(match (error.as_str(), description.as_str()) {
-            ("", "") => "it gives no token, and does not say why".into(),
-            (one, "") | ("", one) => format!("it gives no token: {one}"),
-            (error, description) => format!("it gives no token: {error}: {description}"),
+            ("", "") => RequestError::DeniedWithoutReason,
+            (one, "") | ("", one) => RequestError::Denied(one.to_owned()),
+            (error, description) => RequestError::Denied(format!("{error}: {description}")),
         });
     }
     let token = field("access_token");
     let token = token.filter(|token| is_token(token));
-    let token = token.ok_or("its answer holds no token that can be used")?;
+    let token = token.ok_or(RequestError::UnusableToken)?;
     // Some providers send the number as a string.
     let seconds = match answer.get("expires_in") {
         Some(Value::String(text)) => text.parse().ok(),
@@ -134,14 +136,19 @@ mod tests {
     fn a_secret_that_the_endpoint_quotes_is_hidden() {
         let secret = "r".repeat(2 * DESCRIPTION_BYTES_MAX);
         let body = format!(r#"{{"error_description":"Invalid refresh token: {secret}"}}"#);
-        let error =
-            parse_response(false, body.as_bytes(), &["".into(), secret.into()]).unwrap_err();
+        let error = parse_response(false, body.as_bytes(), &["".into(), secret.into()])
+            .unwrap_err()
+            .to_string();
         assert_eq!(error, "it gives no token: Invalid refresh token: (hidden)");
     }
 
     #[test]
     fn error_response_is_sanitized_and_truncated() {
-        let refused = |body: &str| parse_response(false, body.as_bytes(), &[]).unwrap_err();
+        let refused = |body: &str| {
+            parse_response(false, body.as_bytes(), &[])
+                .unwrap_err()
+                .to_string()
+        };
         let body = r#"{"error":"invalid_grant","error_description":"AADSTS65001: no\r\nconsent\u001b[31m\u0007","access_token":"t0k","secret":"s"}"#;
         assert_eq!(
             refused(body),

@@ -1,4 +1,7 @@
 //! Client assertions: JWTs with which a client authenticates instead of sending a secret.
+//!
+//! They are signed through rustls because the key is PKCS #8, and `jsonwebtoken` takes RSA keys
+//! only as PKCS #1 unless its PEM feature is enabled.
 
 use std::path::Path;
 
@@ -18,7 +21,7 @@ const LIFETIME_SECONDS: u64 = 600;
 
 /// Why a client assertion cannot be created.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum AssertionError {
+pub(crate) enum AssertionError {
     #[error("cannot sign with the Secret's tls.key; use an RSA key of at least 2048 bits")]
     UnusableKey,
     #[error("the Secret's tls.key does not belong to any certificate in its tls.crt")]

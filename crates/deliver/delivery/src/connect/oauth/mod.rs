@@ -1,8 +1,8 @@
 //! OAuth 2.0 access tokens for smart hosts.
 //!
 //! ```text
-//! address.rs    which addresses a URL may lead to        (pure)
-//! answer.rs     what an answer says                      (pure)
+//! answer.rs     parses the response
+//! error.rs      why no token is available
 //! form.rs       the request for each kind of credential
 //! assertion.rs  JWTs that replace a client secret
 //! fetch.rs      the request over HTTPS
@@ -11,9 +11,9 @@
 //! **Invariant:** a tenant's request goes only to an address that was checked; the name is not
 //! looked up again, not even by a proxy.
 
-mod address;
 mod answer;
 mod assertion;
+mod error;
 mod fetch;
 mod form;
 
@@ -22,6 +22,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use net::http::{Dialer, Url};
 use parking_lot::Mutex;
 use resource::OAuthClient;
 use sasl::Secret;
@@ -29,7 +30,7 @@ use sasl::Secret;
 use crate::clock::now;
 use crate::connect::credentials::Credential;
 use crate::connect::tls::NextHopTls;
-use crate::http::{Dialer, Url};
+use error::TokenError;
 use form::TokenRequest;
 
 /// A token is refreshed this long before it expires, or at half its lifetime if that is shorter, so
@@ -85,21 +86,19 @@ struct CachedToken {
     rotated: Option<Secret>,
     token: Option<Token>,
     /// The end of the backoff and the error, after a failed request.
-    failure: Option<(Instant, String)>,
+    failure: Option<(Instant, Arc<TokenError>)>,
 }
 
 impl Tokens {
     /// Returns a valid token, fetching one if needed. `credential` is the name of the Secret.
-    ///
-    /// # Errors
-    /// A description of why no token is available.
+    /// All callers during a backoff share the same error.
     pub(crate) async fn get(
         &self,
         client: &Arc<OAuthClient>,
         credential: &str,
         secret: &Credential,
         network: Network<'_>,
-    ) -> Result<Token, String> {
+    ) -> Result<Token, Arc<TokenError>> {
         let slot = self.slot(client, credential);
         let mut last = slot.lock().await;
         if last.secret != *secret {
@@ -131,6 +130,7 @@ impl Tokens {
                 Ok(token)
             }
             Err(reason) => {
+                let reason = Arc::new(reason);
                 last.failure = Some((now() + FAILURE_BACKOFF, reason.clone()));
                 former.ok_or(reason)
             }
@@ -160,27 +160,21 @@ async fn fetch(
     secret: &Credential,
     rotated: &mut Option<Secret>,
     network: Network<'_>,
-) -> Result<Token, String> {
+) -> Result<Token, TokenError> {
     let requested_at = now();
-    let url = Url::parse(&client.token_url)
-        .map_err(|reason| format!("the token URL cannot be used: {reason}"))?;
-    let with_context = |reason: String| format!("no token from {}: {reason}", url.authority);
+    let url = Url::parse(&client.token_url)?;
+    let failed = |cause| TokenError::Request {
+        authority: url.authority.clone(),
+        cause,
+    };
     let form = TokenRequest::new(
         client,
         secret,
         rotated.as_ref(),
         network.federated_token_file,
     );
-    let form = form.map_err(|error| with_context(error.to_string()))?;
-    let addresses = network.dialer.addresses(&url).await;
-    let addresses = addresses.map_err(|error| with_context(error.to_string()))?;
-    // The list is empty if the proxy resolves the name.
-    if !addresses.is_empty() {
-        address::check_addresses(&addresses, network.allow_private)
-            .map_err(|reason| with_context(reason.to_owned()))?;
-    }
-    let granted = fetch::token(network, &url, &addresses, form).await;
-    let granted = granted.map_err(with_context)?;
+    let form = form.map_err(|error| failed(error.into()))?;
+    let granted = fetch::token(network, &url, form).await.map_err(failed)?;
     if granted.refresh_token.is_some() {
         *rotated = granted.refresh_token;
     }

@@ -1,20 +1,22 @@
-//! TLS with next hops. What a host must do is its [`TlsPolicy`]: nothing, TLS where it offers it, TLS with any certificate, or TLS with a
-//! certificate that is its own. A host that was found by MX has that from its domain's [`TlsRequirement`].
+//! TLS with next hops. A host's [`TlsPolicy`] says whether TLS is off, opportunistic or required,
+//! and whether the certificate is verified. For an MX host it follows from the domain's
+//! [`TlsRequirement`].
 //!
-//! Opportunistic TLS that fails is no reason to hold up mail (RFC 7435): that one connection is made again in clear. The next one tries
-//! TLS anew, and a host that takes no mail in clear gets none.
+//! A failure of opportunistic TLS does not delay mail (RFC 7435): that connection is retried in
+//! plaintext, and the next one tries TLS again.
 //!
 //! ```text
-//! tls/trust.rs    which CA bundles apply to a connection
-//! tls/dane.rs     whose certificate it is, by TLSA records
-//! tls/own.rs      the certificate that this relay shows
+//! trust.rs  which CA bundles apply to a connection
+//! own.rs    this relay's client certificate
+//! error.rs  why a handshake failed
 //! ```
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use net::tls::{Advice, HandshakeError};
 use parking_lot::Mutex;
 use resource::TlsPolicy;
 use resource::seal::CertificateBody;
@@ -25,16 +27,15 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::connect::tls_failure;
 use crate::route::Hop;
 use crate::route::tls_requirements;
 
-mod dane;
+mod error;
 mod own;
 mod trust;
 
-pub(crate) use own::ClientCertificate;
-pub use tls_client::{CaError, CertificateRejection, TlsClients};
+use error::{HandshakeFailure, TlsError};
+pub(crate) use own::{ClientCertificate, ClientCertificateError};
 pub(crate) use trust::{Trust, TrustChange};
 
 /// Handshake timeout. Generous for the two round trips required.
@@ -44,6 +45,8 @@ const HOST_LOG_INTERVAL: Duration = Duration::from_secs(30 * 60);
 /// Maximum hosts tracked for log rate limiting. Beyond this all are cleared, which costs one log
 /// line each.
 const LOGGED_HOSTS_MAX: usize = 10_000;
+/// Maximum distinct hosts in a metric. Others are counted together, to limit cardinality.
+const HOST_LABELS_MAX: usize = 100;
 
 /// Performs TLS handshakes with next hops and logs their failures.
 pub(crate) struct NextHopTls {
@@ -64,49 +67,42 @@ impl NextHopTls {
     }
 
     /// Loads the client certificate for a host that authenticates this relay by certificate.
-    ///
-    /// # Errors
-    /// The certificate is unusable. The text is phrased to follow the Secret's name.
     pub(crate) fn client_certificate(
         &self,
         certificate: &CertificateBody,
-    ) -> Result<ClientCertificate, &'static str> {
+    ) -> Result<ClientCertificate, ClientCertificateError> {
         ClientCertificate::new(certificate)
     }
 
     /// Performs the TLS handshake, presenting the client certificate `own` if given.
-    ///
-    /// # Errors
-    /// A description of the failure.
     pub(crate) async fn handshake(
         &self,
         hop: &Hop,
         own: Option<&ClientCertificate>,
         socket: TcpStream,
-    ) -> Result<TlsConnection, String> {
+    ) -> Result<TlsConnection, TlsError> {
         let checked = trust::checks_certificate(hop);
-        let clients = self.trust.for_hop(hop);
-        let TlsClients {
-            unverified: any,
-            verified: known,
-            ..
-        } = clients.map_err(|missing| missing.to_string())?;
+        let clients = self.trust.for_hop(hop)?;
         let (config, host) = match (&hop.demand, own) {
-            (TlsRequirement::Dane(dane), _) => (dane::config(&known, dane.clone()), dane.base()),
-            (_, Some(own)) => (own.config(&known), &*hop.host),
-            (_, None) if checked => (known, &*hop.host),
-            (_, None) => (any, &*hop.host),
+            (TlsRequirement::Dane(dane), _) => (clients.dane(dane.clone()), dane.base()),
+            (_, Some(own)) => (own.config(&clients.verified), &*hop.host),
+            (_, None) if checked => (clients.verified, &*hop.host),
+            (_, None) => (clients.unverified, &*hop.host),
         };
-        let failed = |text: &str| {
+        let failed = |cause| {
             metrics::counter!("postroad_delivery_tls_failed_total").increment(1);
-            format!("no TLS with {} [{}]: {text}", hop.host, hop.address)
+            TlsError::Handshake {
+                host: hop.host.to_string(),
+                address: hop.address,
+                cause,
+            }
         };
         let name = match ServerName::try_from(host.to_owned()) {
             Ok(name) => name,
             // Only the name counts (RFC 8461 section 4.2): whoever forges an MX record also chooses
             // its address.
             Err(_) if hop.demand == TlsRequirement::Certificate => {
-                return Err(failed("no certificate can have its name"));
+                return Err(failed(HandshakeFailure::InvalidName));
             }
             // Fall back to the IP address if the host name is not valid in a certificate.
             Err(_) => ServerName::from(hop.address.ip()),
@@ -114,28 +110,8 @@ impl NextHopTls {
         let handshake_result = TlsConnector::from(config).connect(name.clone(), socket);
         let handshake_result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake_result).await;
         let stream = handshake_result
-            .map_err(|_| failed(&format!("no handshake within {HANDSHAKE_TIMEOUT:?}")))?
-            .map_err(|error| {
-                let mut failure = tls_failure::HandshakeFailure::from_io_error(&error);
-                if hop.login.is_some() {
-                    failure.strip_any_certificate_advice();
-                }
-                if hop.demand.requires_tls() {
-                    failure.strip_advice();
-                }
-                if own.is_some_and(ClientCertificate::was_presented) {
-                    failure = tls_failure::HandshakeFailure::client_certificate_rejected(&error);
-                }
-                if failure.is_unsupported {
-                    tls_failure::count_unsupported(&hop.host);
-                }
-                // Opportunistic TLS falls back to plaintext, which is logged there.
-                if failure.is_persistent && hop.tls != TlsPolicy::Opportunistic {
-                    let what = "TLS with a next hop must be, and fails: its mail waits";
-                    self.warn_rate_limited(hop, &failure.text, what);
-                }
-                failed(&failure.text)
-            })?;
+            .map_err(|_| failed(HandshakeFailure::Timeout))?
+            .map_err(|error| failed(self.record_failure(hop, own, error)))?;
         let mut facts = session_info(stream.get_ref().1, checked);
         match own.map(ClientCertificate::was_presented) {
             Some(true) => facts.push_str(", own certificate shown"),
@@ -151,6 +127,37 @@ impl NextHopTls {
             };
         }
         Ok((Box::new(stream), facts))
+    }
+
+    /// Classifies a failed handshake, and counts or logs it if an administrator must act.
+    fn record_failure(
+        &self,
+        hop: &Hop,
+        own: Option<&ClientCertificate>,
+        error: std::io::Error,
+    ) -> HandshakeFailure {
+        let failure = if own.is_some_and(ClientCertificate::was_presented) {
+            HandshakeFailure::ClientCertificateRejected(error)
+        } else {
+            let advice = if hop.demand.requires_tls() {
+                Advice::Omit
+            } else if hop.login.is_some() {
+                Advice::VerifiedHost
+            } else {
+                Advice::DeclaredHost
+            };
+            let error = HandshakeError::new(error, advice);
+            if error.is_unsupported() {
+                count_unsupported(&hop.host);
+            }
+            HandshakeFailure::Tls(error)
+        };
+        // Opportunistic TLS falls back to plaintext, which is logged there.
+        if failure.is_persistent() && hop.tls != TlsPolicy::Opportunistic {
+            let what = "TLS with a next hop must be, and fails: its mail waits";
+            self.warn_rate_limited(hop, &failure.to_string(), what);
+        }
+        failure
     }
 
     /// Returns how a connection would violate a `testing` policy if it were enforced.
@@ -171,11 +178,6 @@ impl NextHopTls {
         (!is_known).then_some("certificate not valid")
     }
 
-    /// Returns a connector that verifies server certificates against the trusted CAs.
-    pub(crate) fn verifying_connector(&self) -> TlsConnector {
-        TlsConnector::from(self.trust.for_pool().verified)
-    }
-
     /// Records a fallback to plaintext caused by `reason`.
     pub(crate) fn record_plaintext_fallback(&self, hop: &Hop, reason: &str) {
         metrics::counter!("postroad_delivery_clear_fallbacks_total").increment(1);
@@ -194,7 +196,6 @@ impl NextHopTls {
     /// Logs a warning about a host, unless one was logged recently.
     fn warn_rate_limited(&self, hop: &Hop, reason: &str, what: &str) {
         let now = crate::clock::now();
-        // Ignore poisoning: no update can panic halfway.
         let mut last_logged = self.last_logged.lock();
         let lately = |at: &Instant| now.saturating_duration_since(*at) < HOST_LOG_INTERVAL;
         if last_logged.get(&hop.address).is_some_and(lately) {
@@ -208,11 +209,14 @@ impl NextHopTls {
     }
 }
 
-/// Describes a failed handshake with an unconfigured host, omitting config advice.
-pub(crate) fn describe_handshake_error(error: &std::io::Error) -> String {
-    let mut failure = tls_failure::HandshakeFailure::from_io_error(error);
-    failure.strip_advice();
-    failure.text
+/// Counts a host that supports only incompatible TLS versions or ciphers.
+fn count_unsupported(host: &str) {
+    static LABELS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut labels = LABELS.lock();
+    let has_label = labels.contains(host) || labels.len() < HOST_LABELS_MAX;
+    let host = if has_label { host } else { "(others)" }.to_owned();
+    labels.insert(host.clone());
+    metrics::counter!("postroad_delivery_tls_unsupported_total", "host" => host).increment(1);
 }
 
 /// Returns the STARTTLS mode for a host.

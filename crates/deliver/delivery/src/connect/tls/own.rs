@@ -11,6 +11,17 @@ use rustls::sign::CertifiedKey;
 use rustls::{ClientConfig, SignatureScheme};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
+/// Why a Secret has no usable client certificate. The messages follow the Secret's name.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ClientCertificateError {
+    #[error("holds no certificate (tls.crt and tls.key)")]
+    Missing,
+    #[error("holds a key that TLS cannot use")]
+    UnusableKey,
+    #[error("holds a certificate and the key of another one")]
+    KeyMismatch,
+}
+
 /// A client certificate for one connection. Sessions are never resumed, since another connection
 /// may belong to another account.
 #[derive(Clone, Debug)]
@@ -39,21 +50,18 @@ impl ResolvesClientCert for CertResolver {
 
 impl ClientCertificate {
     /// Loads a client certificate.
-    ///
-    /// # Errors
-    /// The certificate is unusable. The text is phrased to follow the Secret's name.
-    pub(super) fn new(body: &CertificateBody) -> Result<ClientCertificate, &'static str> {
+    pub(super) fn new(body: &CertificateBody) -> Result<ClientCertificate, ClientCertificateError> {
         let der = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(body.key.clone()));
         let provider = aws_lc_rs::default_provider();
         let key = provider.key_provider.load_private_key(der);
-        let key = key.map_err(|_| "holds a key that TLS cannot use")?;
+        let key = key.map_err(|_| ClientCertificateError::UnusableKey)?;
         let public = key.public_key().map(|public| public.to_vec());
         let chain = body
             .chain
             .iter()
             .filter_map(|der| Certificate::from_der(der));
         let chain = order_chain(&public.unwrap_or_default(), chain.collect());
-        let chain = chain.ok_or("holds a certificate and the key of another one")?;
+        let chain = chain.ok_or(ClientCertificateError::KeyMismatch)?;
         let chain = chain.into_iter().map(|one| CertificateDer::from(one.der));
         let resolver = Arc::new(CertResolver {
             certificate: Arc::new(CertifiedKey::new(chain.collect(), key)),
@@ -62,9 +70,9 @@ impl ClientCertificate {
         Ok(ClientCertificate { resolver })
     }
 
-    /// Returns a copy of `known` that presents this certificate.
-    pub(super) fn config(&self, known: &ClientConfig) -> Arc<ClientConfig> {
-        let mut config = known.clone();
+    /// Returns a copy of `base` that presents this certificate.
+    pub(super) fn config(&self, base: &ClientConfig) -> Arc<ClientConfig> {
+        let mut config = base.clone();
         config.client_auth_cert_resolver = self.resolver.clone();
         config.resumption = Resumption::disabled();
         Arc::new(config)

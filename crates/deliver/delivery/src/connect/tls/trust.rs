@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use net::tls::{ClientCache, MissingCa, TlsClients};
 use resource::{CaBundle, Catalog, DeliverySettings, Target, TlsPolicy};
-use tls_client::{ClientCache, MissingCa, TlsClients};
 use tls_policy::TlsRequirement;
 
 use crate::live_config::LiveConfig;

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use net::http::Dialer;
 use proto::v1;
 use resource::{Catalog, SmartHostLogin};
 
@@ -12,7 +13,6 @@ use crate::connect::connection::Connection;
 use crate::connect::login::{CredentialError, Login};
 use crate::connect::oauth::Network;
 use crate::connect::tls;
-use crate::http::Dialer;
 use crate::route::Hop;
 
 impl Worker {

@@ -3,9 +3,11 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use dns::{Answer, Resolver};
+use net::http::Proxies;
+use net::sts::fetch;
 use parking_lot::Mutex;
 use rpc::QueueClient;
 use tls_policy::cache::{DueFetch, FetchedPolicy};
@@ -13,12 +15,10 @@ use tls_policy::sts::{Mode, Policy, Record, policy_host, record_name};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::fetch::{FetchError, fetch};
 use super::stored;
 use super::table::{Entry, Table};
 use crate::clock::now;
 use crate::connect::tls::Trust;
-use crate::http::Proxies;
 
 /// Maximum concurrent TXT lookups and queue reads. `MAX_CONCURRENT_FETCHES` limits fetches. Each
 /// uses a socket.
@@ -97,10 +97,10 @@ impl Policies {
 
     /// Returns cluster time, which the stored copies' expiry is based on.
     fn now_ms(&self) -> u64 {
-        self.queue.view().cluster_time_ms(now()).unwrap_or_else(|| {
-            let since = SystemTime::now().duration_since(UNIX_EPOCH);
-            u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
-        })
+        self.queue
+            .view()
+            .cluster_time_ms(now())
+            .unwrap_or_else(util::clock::unix_ms)
     }
 
     fn with_entry<T>(&self, domain: &str, change: impl FnOnce(&mut Entry, u64) -> T) -> T {
@@ -193,7 +193,7 @@ impl Policies {
         if let Err(error) = &found {
             tracing::debug!(
                 domain,
-                error,
+                error = error.to_string(),
                 "the queue's copy of the MTA-STS policy cannot be read"
             );
         }
@@ -216,8 +216,8 @@ impl Policies {
         let found = fetch(domain, &self.resolver, &self.proxies, &tls, self.port).await;
         let result = match &found {
             Ok(_) => "fetched",
-            Err(FetchError::Unavailable(_)) => "no_answer",
-            Err(FetchError::InvalidResponse(_)) => "faulty",
+            Err(error) if error.is_temporary() => "no_answer",
+            Err(_) => "faulty",
         };
         metrics::counter!("postroad_mta_sts_fetches_total", "result" => result).increment(1);
         let error = match found {

@@ -13,6 +13,15 @@ use tls_policy::cache::FetchedPolicy;
 /// Timeout for reading the stored policy. A shard elects a new leader within this time.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Why a stored policy could not be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReadError {
+    #[error(transparent)]
+    Call(CallError),
+    #[error("no answer within {READ_TIMEOUT:?}")]
+    Timeout,
+}
+
 fn key(domain: &str) -> Bytes {
     format!("mta-sts/{domain}").into()
 }
@@ -26,15 +35,15 @@ fn count_failure(operation: &'static str) {
 pub(super) async fn read(
     queue: &QueueClient,
     domain: &str,
-) -> Result<Option<FetchedPolicy>, String> {
+) -> Result<Option<FetchedPolicy>, ReadError> {
     let (records, key) = (queue.records(), key(domain));
     if !records.available() {
         return Ok(None);
     }
     let asked = records.get(records.known_shard_for(&key), vec![key]);
     let found = match tokio::time::timeout(READ_TIMEOUT, asked).await {
-        Ok(found) => found.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no answer within {READ_TIMEOUT:?}")),
+        Ok(found) => found.map_err(ReadError::Call),
+        Err(_) => Err(ReadError::Timeout),
     };
     let record = found
         .inspect_err(|_| count_failure("read"))?

@@ -1,5 +1,6 @@
-//! Verifies server certificates, which must be issued by a trusted CA or pinned.
+//! Verifies server certificates against trust stores or TLSA records (DANE).
 
+use std::fmt::Debug;
 use std::iter::once_with;
 use std::sync::Arc;
 
@@ -8,30 +9,98 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, DigitallySignedStruct, Error, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use tls_policy::dane::Dane;
 
-use crate::store::{BUILT_IN, SYSTEM, Store};
-use crate::{CertificateRejection, signature};
+use super::store::{BUILT_IN, SYSTEM, Store};
+use super::{CertificateRejection, signature};
 
-/// Accepts only trusted certificates for the host's name.
+/// Decides whether a server's certificate is acceptable.
+pub(super) trait CertificateCheck: Debug + Send + Sync {
+    fn check(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<(), Error>;
+}
+
+/// Accepts a server whose certificate passes `check` and whose key signed the handshake.
 #[derive(Debug)]
-pub(crate) struct Verifier {
+pub(super) struct Verifier<C> {
+    pub(super) check: C,
+    pub(super) algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl<C: CertificateCheck> ServerCertVerifier for Verifier<C> {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.check.check(end_entity, intermediates, name, now)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        signature::verify_tls12(message, certificate, signed, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        signature::verify_tls13(message, certificate, signed, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+impl CertificateCheck for Arc<Dane> {
+    fn check(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        self.verify(end_entity, intermediates, now)
+            .map_err(|mismatch| CertificateError::Other(OtherError(Arc::new(mismatch))).into())
+    }
+}
+
+/// Accepts certificates for the host's name that are pinned or issued by a trusted CA.
+#[derive(Debug)]
+pub(super) struct TrustStores {
     configured: Vec<Arc<Store>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Verifier {
-    pub(crate) fn new(trusted: Vec<Certificate>, algorithms: WebPkiSupportedAlgorithms) -> Self {
-        Verifier {
+impl TrustStores {
+    pub(super) fn new(trusted: Vec<Certificate>, algorithms: WebPkiSupportedAlgorithms) -> Self {
+        TrustStores {
             configured: vec![Arc::new(Store::new(trusted))],
             algorithms,
         }
     }
 
     /// A copy that also trusts `more`.
-    pub(crate) fn extended(&self, more: Vec<Certificate>) -> Verifier {
-        let mut extended = Verifier::new(more, self.algorithms);
+    pub(super) fn extended(&self, more: Vec<Certificate>) -> TrustStores {
+        let mut extended = TrustStores::new(more, self.algorithms);
         extended.configured.extend_from_slice(&self.configured);
         extended
     }
@@ -63,19 +132,18 @@ impl Verifier {
     }
 }
 
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
+impl CertificateCheck for TrustStores {
+    fn check(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
-        _: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
+    ) -> Result<(), Error> {
         let (mut cause, mut is_pinned) = (None, false);
         for store in self.stores() {
             match self.verify_chain(store, end_entity, intermediates, name, now) {
-                Ok(()) => return Ok(ServerCertVerified::assertion()),
+                Ok(()) => return Ok(()),
                 // A store that knows the issuer gives the better reason.
                 Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
                 Err(error) => cause = cause.or(Some(error)),
@@ -88,9 +156,9 @@ impl ServerCertVerifier for Verifier {
         let certificate = Certificate::from_der(end_entity).ok_or(CertificateError::BadEncoding)?;
         check_dates_and_name(&certificate, name, now)?;
         if is_pinned {
-            return Ok(ServerCertVerified::assertion());
+            return Ok(());
         }
-        let untrusted = match cause {
+        let rejection = match cause {
             _ if certificate.is_self_signed() => CertificateRejection::SelfSigned,
             Some(error) => CertificateRejection::Invalid(error),
             None => {
@@ -102,29 +170,7 @@ impl ServerCertVerifier for Verifier {
                 CertificateRejection::UnknownCa(last.unwrap_or(certificate).issuer)
             }
         };
-        Err(untrusted.into())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        signature::verify_tls12(message, certificate, signed, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        signature::verify_tls13(message, certificate, signed, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        Err(rejection.into())
     }
 }
 
@@ -177,7 +223,7 @@ fn name_matches(name: &str, host: &str) -> bool {
 /// For opportunistic TLS (RFC 7435). Handshake signatures are not checked either: they prove
 /// nothing when any certificate will do, and old servers sign in ways that rustls cannot verify.
 #[derive(Debug)]
-pub(crate) struct AnyCertificate(pub(crate) WebPkiSupportedAlgorithms);
+pub(super) struct AnyCertificate(pub(super) WebPkiSupportedAlgorithms);
 
 impl ServerCertVerifier for AnyCertificate {
     fn verify_server_cert(

@@ -4,6 +4,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::{env, fs, io};
 
+use net::tls::{CertificateRejection, ClientCache, TlsClients};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
@@ -12,7 +13,6 @@ use rustls::{
     SupportedProtocolVersion,
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tls_client::{CertificateRejection, ClientCache, TlsClients};
 
 /// An X.509 version 1 certificate for `old.test`, valid for a century, and its key.
 const VERSION_1: &str = "\

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use keys::Certificate;
 use parking_lot::Mutex;
 
-use crate::TlsClients;
+use super::TlsClients;
 
 /// Maximum cached configs. When it is reached the cache is cleared, which costs one full handshake
 /// per server.

@@ -10,7 +10,7 @@ use rustls_pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 use webpki::RawPublicKeyEntity;
 
 /// Verifies the signature of a TLS 1.2 handshake.
-pub fn verify_tls12(
+pub(super) fn verify_tls12(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
@@ -35,7 +35,7 @@ pub fn verify_tls12(
 }
 
 /// Verifies the signature of a TLS 1.3 handshake.
-pub fn verify_tls13(
+pub(super) fn verify_tls13(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,

@@ -5,6 +5,19 @@ use std::sync::Arc;
 
 use rustls::{CertificateError, Error, OtherError};
 
+/// Selects the advice in an error message, which depends on how the server is configured.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Advice {
+    /// No advice, because the server is not configured here or a policy demands verification.
+    Omit,
+    /// For a configured host whose verification may be turned off.
+    DeclaredHost,
+    /// For a configured host that is always verified, because it receives credentials.
+    VerifiedHost,
+    /// For a webhook receiver, whose CA is in the EventSink's Secret.
+    Webhook,
+}
+
 /// Why a server's certificate was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateRejection {
@@ -44,13 +57,20 @@ impl CertificateRejection {
 
     /// The cause, followed by what the administrator of a declared host can do.
     pub fn with_advice(&self) -> String {
-        let trust = |what: &str| {
-            format!(
-                "put {what} into the file that --tls-ca names or the Secret that `caSecretName` \
-                 names"
-            )
+        self.describe(Advice::DeclaredHost)
+    }
+
+    /// The cause, followed by the advice that applies to this kind of server.
+    pub(super) fn describe(&self, advice: Advice) -> String {
+        let trust_store = match advice {
+            Advice::Omit => return self.to_string(),
+            Advice::DeclaredHost | Advice::VerifiedHost => {
+                "the file that --tls-ca names or the Secret that `caSecretName` names"
+            }
+            Advice::Webhook => "`ca.crt` of the sink's Secret",
         };
-        let advice = match self {
+        let trust = |what: &str| format!("put {what} into {trust_store}");
+        let remedy = match self {
             CertificateRejection::NotYetValid(_) => {
                 return format!("{self}; compare this machine's clock with the host's");
             }
@@ -62,14 +82,17 @@ impl CertificateRejection {
             CertificateRejection::UnknownCa(_) => trust("that CA's certificate"),
             CertificateRejection::Invalid(_) => trust("the host's own certificate"),
         };
-        format!(
-            "{self}; {advice}, or write `tls: Encrypted` for the host, which checks no certificate"
-        )
+        let alternative = if advice == Advice::DeclaredHost {
+            ", or write `tls: Encrypted` for the host, which checks no certificate"
+        } else {
+            ""
+        };
+        format!("{self}; {remedy}{alternative}")
     }
 }
 
 impl From<CertificateRejection> for Error {
-    fn from(untrusted: CertificateRejection) -> Error {
-        CertificateError::Other(OtherError(Arc::new(untrusted))).into()
+    fn from(rejection: CertificateRejection) -> Error {
+        CertificateError::Other(OtherError(Arc::new(rejection))).into()
     }
 }

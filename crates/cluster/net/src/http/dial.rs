@@ -7,7 +7,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use dns::Resolver;
+use dns::{ResolveHostError, Resolver};
 use hyper::header::{HeaderValue, PROXY_AUTHORIZATION};
 use hyper::{Request, StatusCode, Uri};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use super::Url;
 use super::proxy::{InvalidProxy, Proxies, Proxy};
-use crate::connect::io_error::cause;
+use crate::io_error::cause;
 
 /// Connect timeout per address, after which the next address is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,13 +30,13 @@ const HEADER_BYTES_MAX: usize = 16 * 1024;
 /// Why a connection could not be established.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// The name does not resolve. The text is the resolver's.
-    #[error("{0}")]
-    Lookup(String),
+    /// The name does not resolve.
+    #[error(transparent)]
+    Lookup(ResolveHostError),
     /// A tenant's host name does not resolve. Only an administrator's names may be resolved by the
     /// proxy.
     #[error("{0}; only an administrator's resource may leave name resolution to the proxy")]
-    TenantLookup(String),
+    TenantLookup(ResolveHostError),
     /// There is no address to connect to.
     #[error("it has no address")]
     NoAddress,
@@ -65,7 +65,7 @@ pub enum DialError {
 
 /// A connection for one URL. For HTTPS, the TLS handshake comes next.
 #[derive(Debug)]
-pub struct DialedConnection {
+pub(super) struct DialedConnection {
     /// The connection to the host, or to the proxy if `forwarding` is set.
     pub socket: TcpStream,
     /// Only for plain HTTP. Must be applied to each request.
@@ -74,7 +74,7 @@ pub struct DialedConnection {
 
 /// Turns a request into one that a proxy forwards.
 #[derive(Debug)]
-pub struct Forwarding {
+pub(super) struct Forwarding {
     uri: Uri,
     authorization: Option<HeaderValue>,
 }
@@ -113,7 +113,7 @@ impl Dialer<'_> {
     }
 
     /// Connects to the URL's host. The caller has checked `addresses`.
-    pub async fn connect(
+    pub(super) async fn connect(
         &self,
         url: &Url,
         addresses: &[IpAddr],
@@ -235,5 +235,4 @@ async fn tunnel(socket: &mut TcpStream, proxy: &Proxy, target: String) -> Result
 }
 
 #[cfg(test)]
-#[path = "dial_tests.rs"]
 mod tests;

@@ -1,15 +1,37 @@
-//! The URL of a token endpoint or a webhook receiver.
+//! HTTP and HTTPS URLs.
 
 use std::net::IpAddr;
 
-use hyper::Uri;
+use hyper::header::HOST;
+use hyper::http::request::Builder;
 use hyper::http::uri::Scheme;
+use hyper::{Method, Request, Uri};
+use rustls_pki_types::ServerName;
 
 /// Port of HTTPS.
 const HTTPS_PORT: u16 = 443;
 /// Port of plain HTTP.
 const HTTP_PORT: u16 = 80;
-const NOT_HTTPS: &str = "it does not begin with https://";
+
+/// Why a URL cannot be used. The messages never quote the URL, which may contain a password.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidUrl {
+    /// The text does not parse.
+    #[error("it is no URL")]
+    Syntax,
+    /// The scheme is missing or not allowed.
+    #[error("it does not begin with https://")]
+    Scheme,
+    /// The host is missing.
+    #[error("it names no host")]
+    NoHost,
+    /// The URL contains credentials.
+    #[error("it holds a user name")]
+    UserInfo,
+    /// The port is zero or out of range.
+    #[error("its port is no number from 1 to 65535")]
+    Port,
+}
 
 /// A parsed HTTP or HTTPS URL. Whether its host may be contacted is checked separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,35 +50,32 @@ pub struct Url {
 
 impl Url {
     /// Parses an HTTPS URL.
-    ///
-    /// # Errors
-    /// A description of the problem. It never quotes the URL, which may contain a password.
-    pub fn parse(text: &str) -> Result<Url, &'static str> {
+    pub fn parse(text: &str) -> Result<Url, InvalidUrl> {
         let url = Url::parse_allowing_http(text)?;
-        url.secure.then_some(url).ok_or(NOT_HTTPS)
+        url.secure.then_some(url).ok_or(InvalidUrl::Scheme)
     }
 
     /// Like [`Url::parse`], but also accepts plain HTTP.
-    pub fn parse_allowing_http(text: &str) -> Result<Url, &'static str> {
-        let uri: Uri = text.parse().map_err(|_| "it is no URL")?;
+    pub fn parse_allowing_http(text: &str) -> Result<Url, InvalidUrl> {
+        let uri: Uri = text.parse().map_err(|_| InvalidUrl::Syntax)?;
         let secure = uri.scheme() == Some(&Scheme::HTTPS);
         if !secure && uri.scheme() != Some(&Scheme::HTTP) {
-            return Err(NOT_HTTPS);
+            return Err(InvalidUrl::Scheme);
         }
-        let authority = uri.authority().ok_or("it names no host")?;
+        let authority = uri.authority().ok_or(InvalidUrl::NoHost)?;
         if authority.as_str().contains('@') {
-            return Err("it holds a user name");
+            return Err(InvalidUrl::UserInfo);
         }
         let host = authority.host().trim_matches(['[', ']']);
         if host.is_empty() {
-            return Err("it names no host");
+            return Err(InvalidUrl::NoHost);
         }
-        let behind = authority.as_str().strip_prefix(authority.host());
-        let port = match behind.and_then(|behind| behind.strip_prefix(':')) {
+        let after_host = authority.as_str().strip_prefix(authority.host());
+        let port = match after_host.and_then(|after_host| after_host.strip_prefix(':')) {
             Some(port) => port.parse().ok().filter(|port| *port > 0),
             None => Some(if secure { HTTPS_PORT } else { HTTP_PORT }),
         };
-        let port = port.ok_or("its port is no number from 1 to 65535")?;
+        let port = port.ok_or(InvalidUrl::Port)?;
         let path = match uri.query() {
             Some(query) => format!("{}?{query}", uri.path()),
             None => uri.path().to_owned(),
@@ -73,6 +92,19 @@ impl Url {
     /// Returns the host if it is an IP address.
     pub fn address(&self) -> Option<IpAddr> {
         self.host.parse().ok()
+    }
+
+    /// Starts a request for this URL, with the Host header set.
+    pub fn request(&self, method: Method) -> Builder {
+        Request::builder()
+            .method(method)
+            .uri(self.path.as_str())
+            .header(HOST, self.authority.as_str())
+    }
+
+    /// The name that the server's certificate must have, if the host is valid as one.
+    pub(crate) fn server_name(&self) -> Option<ServerName<'static>> {
+        ServerName::try_from(self.host.clone()).ok()
     }
 }
 

@@ -7,7 +7,7 @@ use rustls::RootCertStore;
 use rustls_pki_types::CertificateDer;
 
 /// Mozilla's roots, for images that have no trust store.
-pub(crate) static BUILT_IN: LazyLock<Store> = LazyLock::new(|| Store {
+pub(super) static BUILT_IN: LazyLock<Store> = LazyLock::new(|| Store {
     roots: RootCertStore {
         roots: webpki_roots::TLS_SERVER_ROOTS.to_vec(),
     },
@@ -16,7 +16,7 @@ pub(crate) static BUILT_IN: LazyLock<Store> = LazyLock::new(|| Store {
 
 /// The system's trust store, or what `SSL_CERT_FILE` and `SSL_CERT_DIR` name. Reading it blocks, so
 /// that happens once, at the first certificate that no other store accepts.
-pub(crate) static SYSTEM: LazyLock<Store> = LazyLock::new(|| {
+pub(super) static SYSTEM: LazyLock<Store> = LazyLock::new(|| {
     let found = rustls_native_certs::load_native_certs();
     for error in &found.errors {
         tracing::warn!(%error, "cannot read part of the system's trust store");
@@ -30,15 +30,15 @@ pub(crate) static SYSTEM: LazyLock<Store> = LazyLock::new(|| {
 });
 
 #[derive(Debug)]
-pub(crate) struct Store {
+pub(super) struct Store {
     /// The CAs among the certificates.
-    pub(crate) roots: RootCertStore,
+    pub(super) roots: RootCertStore,
     /// Every certificate, in DER. A server may present one of them as its own.
     pinned: Vec<Vec<u8>>,
 }
 
 impl Store {
-    pub(crate) fn new(certificates: impl IntoIterator<Item = Certificate>) -> Store {
+    pub(super) fn new(certificates: impl IntoIterator<Item = Certificate>) -> Store {
         let (mut roots, mut pinned) = (RootCertStore::empty(), Vec::new());
         for certificate in certificates {
             if certificate.is_ca {
@@ -50,7 +50,7 @@ impl Store {
         Store { roots, pinned }
     }
 
-    pub(crate) fn pins(&self, der: &[u8]) -> bool {
+    pub(super) fn pins(&self, der: &[u8]) -> bool {
         self.pinned.iter().any(|pinned| pinned == der)
     }
 }

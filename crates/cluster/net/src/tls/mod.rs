@@ -2,16 +2,18 @@
 //!
 //! ```text
 //! store.rs      trusted certificates: configured, built in, and the system's
-//! verifier.rs   whether a certificate is the host's own
-//! signature.rs  whether the server has the certificate's key
-//! untrusted.rs  why a certificate was refused, and what to do
+//! verifier.rs   checks a certificate against the trust stores or TLSA records
+//! signature.rs  checks that the server has the certificate's key
+//! rejection.rs  why a certificate was rejected, and what to do
+//! handshake.rs  describes and classifies failed handshakes
 //! cache.rs      one configuration for each set of CA bundles
 //! ```
 
 mod cache;
-pub mod signature;
+mod handshake;
+mod rejection;
+mod signature;
 mod store;
-mod untrusted;
 mod verifier;
 
 use std::path::Path;
@@ -19,13 +21,16 @@ use std::sync::Arc;
 
 use keys::{Certificate, FileError, read_certificates};
 use rustls::ClientConfig;
+use rustls::client::Resumption;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::aws_lc_rs;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use tls_policy::dane::Dane;
 
 pub use cache::{ClientCache, MissingCa};
-pub use untrusted::CertificateRejection;
-use verifier::{AnyCertificate, Verifier};
+pub use handshake::HandshakeError;
+pub use rejection::{Advice, CertificateRejection};
+use verifier::{AnyCertificate, TrustStores, Verifier};
 
 /// Error from setting up TLS with the configured CAs.
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +51,7 @@ pub struct TlsClients {
     /// Accepts only trusted certificates for the host's name.
     pub verified: Arc<ClientConfig>,
     /// The verifier of `verified`.
-    verifier: Arc<Verifier>,
+    verifier: Arc<Verifier<TrustStores>>,
 }
 
 impl TlsClients {
@@ -71,7 +76,10 @@ impl TlsClients {
             let builder = builder.with_custom_certificate_verifier(verifier);
             Arc::new(builder.with_no_client_auth())
         };
-        let verifier = Arc::new(Verifier::new(more, algorithms));
+        let verifier = Arc::new(Verifier {
+            check: TrustStores::new(more, algorithms),
+            algorithms,
+        });
         Ok(TlsClients {
             unverified: config(Arc::new(AnyCertificate(algorithms))),
             verified: config(verifier.clone()),
@@ -82,15 +90,33 @@ impl TlsClients {
     /// Returns a copy that also trusts `more`. It gets its own session cache, because resumed
     /// sessions skip certificate verification.
     fn extended(&self, more: Vec<Certificate>) -> TlsClients {
-        let verifier = Arc::new(self.verifier.extended(more));
-        let mut known = ClientConfig::clone(&self.verified);
-        known.dangerous().set_certificate_verifier(verifier.clone());
-        known.resumption = rustls::client::Resumption::default();
+        let verifier = Arc::new(Verifier {
+            check: self.verifier.check.extended(more),
+            algorithms: self.verifier.algorithms,
+        });
+        let mut verified = ClientConfig::clone(&self.verified);
+        verified
+            .dangerous()
+            .set_certificate_verifier(verifier.clone());
+        verified.resumption = Resumption::default();
         TlsClients {
             unverified: self.unverified.clone(),
-            verified: Arc::new(known),
+            verified: Arc::new(verified),
             verifier,
         }
+    }
+
+    /// Returns a configuration that verifies against these TLSA records instead of CAs.
+    pub fn dane(&self, records: Arc<Dane>) -> Arc<ClientConfig> {
+        let verifier = Arc::new(Verifier {
+            check: records,
+            algorithms: self.verifier.algorithms,
+        });
+        let mut config = ClientConfig::clone(&self.verified);
+        config.dangerous().set_certificate_verifier(verifier);
+        // A resumed session presents no certificate.
+        config.resumption = Resumption::disabled();
+        Arc::new(config)
     }
 
     /// Whether `verified` would accept this chain now. The server's own certificate comes first.

@@ -1,0 +1,140 @@
+//! An HTTP/1.1 client connection. Redirects are never followed, because their target has not passed
+//! the address guard. Timeouts are up to the caller.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::Response;
+use hyper::body::Incoming;
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::dial::{DialedConnection, Forwarding};
+use super::{DialError, Dialer, Url};
+use crate::tls::{Advice, HandshakeError, TlsClients};
+
+/// A request with its whole body. Start one with [`Url::request`].
+pub type Request = hyper::Request<Bytes>;
+
+/// Why a connection could not be opened. The messages refer to the server as "it".
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    /// There is no TCP connection to the server.
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    /// The URL's host is not a valid TLS server name.
+    #[error("its host has no name that a certificate could have")]
+    InvalidName,
+    /// The TLS handshake failed.
+    #[error("no TLS: {0}")]
+    Tls(HandshakeError),
+    /// The HTTP library could not take over the connection.
+    #[error(transparent)]
+    Http(#[from] hyper::Error),
+}
+
+/// Why a response body could not be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BodyError {
+    /// The body exceeds the limit.
+    #[error("the response is too long")]
+    TooLong,
+    /// The connection ended within the body.
+    #[error("truncated response")]
+    Truncated,
+}
+
+/// Settings for one connection.
+#[derive(Clone, Copy)]
+pub struct Options<'a> {
+    /// The trusted certificates. The server's certificate is always verified.
+    pub tls: &'a TlsClients,
+    /// The advice to give if the TLS handshake fails.
+    pub advice: Advice,
+    /// Maximum size of a response header, at least 8 KiB. `None` is hyper's default, about 400 KiB.
+    pub header_bytes_max: Option<usize>,
+}
+
+/// A connection for the requests to one URL. Closed on drop.
+pub struct Connection {
+    sender: http1::SendRequest<Full<Bytes>>,
+    /// Set if the peer is a proxy that forwards each request.
+    forwarding: Option<Forwarding>,
+    _driver: AbortOnDropHandle<hyper::Result<()>>,
+}
+
+impl Connection {
+    /// Connects to one of `addresses`, which the caller has checked, and starts TLS for HTTPS.
+    pub async fn open(
+        dialer: Dialer<'_>,
+        url: &Url,
+        addresses: &[IpAddr],
+        options: Options<'_>,
+    ) -> Result<Connection, ConnectError> {
+        let DialedConnection { socket, forwarding } = dialer.connect(url, addresses).await?;
+        // Ignore failure: the socket is only slower.
+        let _ = socket.set_nodelay(true);
+        if !url.secure {
+            return Connection::start(socket, forwarding, options).await;
+        }
+        let name = url.server_name().ok_or(ConnectError::InvalidName)?;
+        let stream = TlsConnector::from(options.tls.verified.clone())
+            .connect(name, socket)
+            .await
+            .map_err(|error| ConnectError::Tls(HandshakeError::new(error, options.advice)))?;
+        Connection::start(stream, None, options).await
+    }
+
+    async fn start(
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        forwarding: Option<Forwarding>,
+        options: Options<'_>,
+    ) -> Result<Connection, ConnectError> {
+        let mut builder = http1::Builder::new();
+        if let Some(bytes) = options.header_bytes_max {
+            builder.max_buf_size(bytes);
+        }
+        let (sender, driver) = builder.handshake(TokioIo::new(stream)).await?;
+        Ok(Connection {
+            sender,
+            forwarding,
+            _driver: AbortOnDropHandle::new(tokio::spawn(driver)),
+        })
+    }
+
+    /// Sends a request and waits for the response header. The body can be read only while this
+    /// connection exists.
+    ///
+    /// # Errors
+    /// The connection broke or the response is not HTTP. The error may quote the response.
+    pub async fn send(&mut self, mut request: Request) -> hyper::Result<Response<Incoming>> {
+        if let Some(forwarding) = &self.forwarding {
+            forwarding.apply(&mut request);
+        }
+        self.sender.ready().await?;
+        self.sender.send_request(request.map(Full::new)).await
+    }
+
+    /// Whether a proxy forwards each request, so that a response may be the proxy's own.
+    pub fn is_forwarded(&self) -> bool {
+        self.forwarding.is_some()
+    }
+
+    /// Whether the connection can no longer send requests.
+    pub fn is_closed(&self) -> bool {
+        self.sender.is_closed()
+    }
+}
+
+/// Reads a whole response body of at most `bytes_max` bytes.
+pub async fn read_body(body: Incoming, bytes_max: usize) -> Result<Bytes, BodyError> {
+    match Limited::new(body, bytes_max).collect().await {
+        Ok(collected) => Ok(collected.to_bytes()),
+        Err(error) if error.is::<LengthLimitError>() => Err(BodyError::TooLong),
+        Err(_) => Err(BodyError::Truncated),
+    }
+}

@@ -1,0 +1,219 @@
+//! Fetches an MTA-STS policy over HTTPS (RFC 8461 section 3.3).
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use dns::{AddressAnswer, Resolver};
+use hyper::body::Incoming;
+use hyper::header::{CONTENT_TYPE, USER_AGENT};
+use hyper::{Method, Response, StatusCode};
+use tls_policy::sts::{POLICY_BYTES_MAX, POLICY_PATH, Policy, PolicyError, policy_host};
+
+use crate::guard;
+use crate::http::{BodyError, ConnectError, Connection, Dialer, Options, Proxies, Url, read_body};
+use crate::tls::{Advice, TlsClients};
+
+/// The port of policy hosts.
+pub const HTTPS_PORT: u16 = 443;
+/// Timeout for a whole fetch. Mail waits for it, but it leaves time to try a second address.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum response header size. CDNs send a few thousand bytes.
+const HEADER_BYTES_MAX: usize = 64 * 1024;
+
+/// Why a policy could not be fetched. The messages refer to the policy host as "it".
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    /// The whole fetch took too long.
+    #[error("no answer within {} seconds", TIMEOUT.as_secs())]
+    Timeout,
+    /// The host's name is not a valid TLS server name.
+    #[error("no certificate can have its name")]
+    InvalidName,
+    /// The address lookup failed temporarily. The text is the resolver's.
+    #[error("{0}")]
+    Lookup(String),
+    /// The host's name has no address records.
+    #[error("it has no address")]
+    NoAddress,
+    /// None of the host's addresses may be contacted.
+    #[error("it has only link-local or reserved addresses")]
+    ForbiddenAddresses,
+    /// TCP or TLS failed.
+    #[error(transparent)]
+    Connect(ConnectError),
+    /// The host's name is not valid in a Host header.
+    #[error("its name cannot stand in a request")]
+    InvalidRequest,
+    /// The response does not parse.
+    #[error("its answer is not HTTP")]
+    NotHttp,
+    /// The connection ended before the response.
+    #[error("it closed the connection without an answer")]
+    NoResponse,
+    /// The response is a redirect.
+    #[error("it answers with the status {}, and senders must not follow a redirect", .0.as_u16())]
+    Redirect(StatusCode),
+    /// The status is neither 200 nor a redirect.
+    #[error("it answers with the status {}", .0.as_u16())]
+    Status(StatusCode),
+    /// The response has another or no Content-Type.
+    #[error("the media type of its answer is not text/plain")]
+    MediaType,
+    /// The body exceeds the size limit for policies.
+    #[error("its answer has more than {POLICY_BYTES_MAX} octets")]
+    TooLong,
+    /// The connection ended within the body.
+    #[error("its answer is cut short")]
+    Truncated,
+    /// The body is not a policy.
+    #[error("its policy is not valid: {0}")]
+    InvalidPolicy(PolicyError),
+}
+
+impl FetchError {
+    /// Whether the host or its name server did not respond, or asked to retry later. Any other
+    /// error persists until the domain's owner fixes it.
+    pub fn is_temporary(&self) -> bool {
+        match self {
+            Self::Timeout | Self::Lookup(_) | Self::NoResponse | Self::Truncated => true,
+            Self::Connect(ConnectError::Dial(_)) => true,
+            Self::Connect(ConnectError::Tls(error)) => error.is_transport_error(),
+            Self::Status(status) => {
+                *status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error()
+            }
+            _ => false,
+        }
+    }
+
+    /// Drops the library's text, which may quote what the host sent.
+    fn from_http(error: hyper::Error) -> FetchError {
+        if error.is_parse() {
+            FetchError::NotHttp
+        } else {
+            FetchError::NoResponse
+        }
+    }
+}
+
+/// Fetches the policy of `domain`, whatever its TXT record says. `port` is [`HTTPS_PORT`] outside
+/// tests.
+///
+/// # Errors
+/// See [`FetchError`].
+pub async fn fetch(
+    domain: &str,
+    resolver: &Resolver,
+    proxies: &Proxies,
+    tls: &TlsClients,
+    port: u16,
+) -> Result<Policy, FetchError> {
+    let host = policy_host(domain);
+    let url = Url {
+        secure: true,
+        authority: host.clone(),
+        host,
+        port,
+        path: POLICY_PATH.to_owned(),
+    };
+    tokio::time::timeout(TIMEOUT, request_policy(&url, resolver, proxies, tls))
+        .await
+        .map_err(|_| FetchError::Timeout)?
+}
+
+async fn request_policy(
+    url: &Url,
+    resolver: &Resolver,
+    proxies: &Proxies,
+    tls: &TlsClients,
+) -> Result<Policy, FetchError> {
+    url.server_name().ok_or(FetchError::InvalidName)?;
+    let (addresses, proxy_may_resolve) = match resolver.addresses(&url.host).await {
+        AddressAnswer::Found(all) => {
+            let allowed = allowed_addresses(AddressAnswer::Found(all.clone()))?;
+            // Given the name, a proxy might choose an address that was left out.
+            let is_complete = allowed == all;
+            (allowed, is_complete)
+        }
+        _ if proxies.applies_to(url) => (Vec::new(), true),
+        unresolved => (allowed_addresses(unresolved)?, false),
+    };
+    let dialer = Dialer {
+        resolver,
+        proxies,
+        proxy_may_resolve,
+    };
+    let options = Options {
+        tls,
+        advice: Advice::Omit,
+        header_bytes_max: Some(HEADER_BYTES_MAX),
+    };
+    let mut connection = Connection::open(dialer, url, &addresses, options)
+        .await
+        .map_err(|error| match error {
+            ConnectError::Http(error) => FetchError::from_http(error),
+            other => FetchError::Connect(other),
+        })?;
+    let request = url
+        .request(Method::GET)
+        // Some web firewalls refuse a request without it.
+        .header(USER_AGENT, "Postroad")
+        .body(Bytes::new())
+        .map_err(|_| FetchError::InvalidRequest)?;
+    let response = connection.send(request).await;
+    parse_response(response.map_err(FetchError::from_http)?).await
+}
+
+/// Returns the addresses that may be contacted, of which there is at least one.
+fn allowed_addresses(answer: AddressAnswer) -> Result<Vec<IpAddr>, FetchError> {
+    let mut addresses = match answer {
+        AddressAnswer::Found(addresses) => addresses,
+        AddressAnswer::TempFail(reason) => return Err(FetchError::Lookup(reason)),
+        AddressAnswer::NoAddress | AddressAnswer::NoDomain => return Err(FetchError::NoAddress),
+    };
+    addresses.retain(|ip| guard::allows_policy_host(*ip));
+    if addresses.is_empty() {
+        return Err(FetchError::ForbiddenAddresses);
+    }
+    Ok(addresses)
+}
+
+async fn parse_response(response: Response<Incoming>) -> Result<Policy, FetchError> {
+    match response.status() {
+        StatusCode::OK => {}
+        status if status.is_redirection() => return Err(FetchError::Redirect(status)),
+        status => return Err(FetchError::Status(status)),
+    }
+    // Prevents user-uploaded pages on the host from being taken as a policy (RFC 8461 section 3.2).
+    let field = response.headers().get(CONTENT_TYPE);
+    let media_type = field.and_then(|field| field.to_str().ok()?.split(';').next());
+    if !media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("text/plain")) {
+        return Err(FetchError::MediaType);
+    }
+    let body = read_body(response.into_body(), POLICY_BYTES_MAX)
+        .await
+        .map_err(|error| match error {
+            BodyError::TooLong => FetchError::TooLong,
+            BodyError::Truncated => FetchError::Truncated,
+        })?;
+    Policy::parse(&body).map_err(FetchError::InvalidPolicy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn link_local_and_reserved_addresses_are_left_out() {
+        let ips =
+            |all: &[&str]| -> Vec<IpAddr> { all.iter().map(|ip| ip.parse().unwrap()).collect() };
+        let left = |all: &[&str]| allowed_addresses(AddressAnswer::Found(ips(all)));
+        assert_eq!(
+            left(&["fe80::1", "192.0.2.1", "10.0.0.1"]).unwrap(),
+            ips(&["192.0.2.1", "10.0.0.1"])
+        );
+        let error = left(&["fe80::1", "0.0.0.0"]).unwrap_err();
+        assert!(matches!(error, FetchError::ForbiddenAddresses));
+        assert!(!error.is_temporary());
+    }
+}

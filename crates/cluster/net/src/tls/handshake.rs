@@ -1,0 +1,113 @@
+//! Describes and classifies failed TLS handshakes.
+
+use std::{fmt, io};
+
+use rustls::{AlertDescription, CertificateError, Error};
+
+use super::{Advice, CertificateRejection};
+
+/// A failed TLS handshake. The message refers to the server as "it".
+#[derive(Debug)]
+pub struct HandshakeError {
+    error: io::Error,
+    advice: Advice,
+}
+
+impl HandshakeError {
+    /// Wraps the error of a TLS connector.
+    pub fn new(error: io::Error, advice: Advice) -> HandshakeError {
+        HandshakeError { error, advice }
+    }
+
+    /// Whether the server shares no TLS version or cipher with this relay.
+    pub fn is_unsupported(&self) -> bool {
+        matches!(
+            self.rustls_error(),
+            Some(
+                Error::PeerIncompatible(_)
+                    | Error::AlertReceived(
+                        AlertDescription::ProtocolVersion
+                            | AlertDescription::HandshakeFailure
+                            | AlertDescription::InsufficientSecurity
+                    )
+            )
+        )
+    }
+
+    /// Whether the failure persists until someone changes a configuration or certificate.
+    pub fn is_persistent(&self) -> bool {
+        self.is_unsupported() || matches!(self.rustls_error(), Some(Error::InvalidCertificate(_)))
+    }
+
+    /// Whether the connection broke, as opposed to TLS rejecting what the server sent.
+    pub fn is_transport_error(&self) -> bool {
+        self.rustls_error().is_none()
+    }
+
+    fn rustls_error(&self) -> Option<&Error> {
+        self.error.get_ref()?.downcast_ref()
+    }
+
+    fn describe(&self) -> String {
+        let error = &self.error;
+        match self.rustls_error() {
+            _ if self.is_unsupported() => format!(
+                "it offers only TLS that Postroad does not speak, as versions before 1.2 or \
+                 ciphers without ECDHE ({error}); its administrator must upgrade it"
+            ),
+            Some(Error::InvalidMessage(_)) => format!("what it sent is no TLS ({error})"),
+            // Use our own certificate error text without the library's wrapper.
+            Some(Error::InvalidCertificate(CertificateError::Other(other))) => {
+                match CertificateRejection::from_io_error(error) {
+                    Some(rejection) => rejection.describe(self.advice),
+                    None => other.0.to_string(),
+                }
+            }
+            _ if error.kind() == io::ErrorKind::UnexpectedEof => {
+                "it closed the connection during the handshake".into()
+            }
+            _ => error.to_string(),
+        }
+    }
+}
+
+impl fmt::Display for HandshakeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = self.describe();
+        // Advice always follows the first semicolon.
+        match text.split_once("; ") {
+            Some((cause, _)) if self.advice == Advice::Omit => f.write_str(cause),
+            _ => f.write_str(&text),
+        }
+    }
+}
+
+impl std::error::Error for HandshakeError {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_depends_on_the_kind_of_server() {
+        let text = |advice| {
+            let error = io::Error::other(Error::from(CertificateRejection::SelfSigned));
+            HandshakeError::new(error, advice).to_string()
+        };
+        let cause = "its certificate is signed by itself";
+        let trust = format!(
+            "{cause}; put that certificate into the file that --tls-ca names or the Secret that \
+             `caSecretName` names"
+        );
+        assert_eq!(text(Advice::Omit), cause);
+        assert_eq!(text(Advice::VerifiedHost), trust);
+        assert_eq!(
+            text(Advice::DeclaredHost),
+            format!("{trust}, or write `tls: Encrypted` for the host, which checks no certificate")
+        );
+        assert_eq!(
+            text(Advice::Webhook),
+            format!("{cause}; put that certificate into `ca.crt` of the sink's Secret")
+        );
+    }
+}

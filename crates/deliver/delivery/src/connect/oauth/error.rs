@@ -1,0 +1,50 @@
+//! Why no access token is available. The messages refer to the token endpoint as "it".
+
+use net::guard::ForbiddenTokenEndpoint;
+use net::http::{ConnectError, DialError, InvalidUrl};
+
+use super::assertion::AssertionError;
+use super::fetch::TIMEOUT;
+
+/// A failure to get a token for an OAuth client.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TokenError {
+    #[error("the token URL cannot be used: {0}")]
+    InvalidUrl(#[from] InvalidUrl),
+    #[error("no token from {authority}: {cause}")]
+    Request {
+        authority: String,
+        cause: RequestError,
+    },
+}
+
+/// Why a request to a token endpoint failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RequestError {
+    #[error(transparent)]
+    Assertion(#[from] AssertionError),
+    #[error(transparent)]
+    Lookup(#[from] DialError),
+    #[error(transparent)]
+    Forbidden(#[from] ForbiddenTokenEndpoint),
+    #[error(transparent)]
+    Connect(ConnectError),
+    #[error("no answer within {} seconds", TIMEOUT.as_secs())]
+    Timeout,
+    #[error("its URL cannot be asked for")]
+    InvalidRequest,
+    /// Omits the library's error, which may quote the response.
+    #[error("what it answers is no HTTP")]
+    NotHttp,
+    #[error("it answers with a redirect, and none is followed; declare the URL to which it leads")]
+    Redirect,
+    #[error("its answer is too long, or ends before its time")]
+    InvalidBody,
+    /// Holds the sanitized `error` and `error_description` of the response.
+    #[error("it gives no token: {0}")]
+    Denied(String),
+    #[error("it gives no token, and does not say why")]
+    DeniedWithoutReason,
+    #[error("its answer holds no token that can be used")]
+    UnusableToken,
+}

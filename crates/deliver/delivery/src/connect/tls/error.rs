@@ -1,0 +1,46 @@
+//! Why TLS with a next hop failed.
+
+use std::io;
+use std::net::SocketAddr;
+
+use net::tls::{HandshakeError, MissingCa};
+
+use super::HANDSHAKE_TIMEOUT;
+
+/// A failure to start TLS with a next hop.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TlsError {
+    #[error(transparent)]
+    MissingCa(#[from] MissingCa),
+    #[error("no TLS with {host} [{address}]: {cause}")]
+    Handshake {
+        host: String,
+        address: SocketAddr,
+        cause: HandshakeFailure,
+    },
+}
+
+/// Why a handshake failed. The messages refer to the next hop as "it".
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandshakeFailure {
+    #[error("no certificate can have its name")]
+    InvalidName,
+    #[error("no handshake within {HANDSHAKE_TIMEOUT:?}")]
+    Timeout,
+    /// The host aborted the handshake after seeing the client certificate.
+    #[error("it does not take this relay's certificate ({0})")]
+    ClientCertificateRejected(io::Error),
+    #[error(transparent)]
+    Tls(HandshakeError),
+}
+
+impl HandshakeFailure {
+    /// Whether the failure persists until someone changes a configuration or certificate.
+    pub(super) fn is_persistent(&self) -> bool {
+        match self {
+            HandshakeFailure::InvalidName | HandshakeFailure::ClientCertificateRejected(_) => true,
+            HandshakeFailure::Timeout => false,
+            HandshakeFailure::Tls(error) => error.is_persistent(),
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Why a webhook request could not be made. `postroad sink` shows these messages.
+
+use std::error::Error as _;
+use std::sync::Arc;
+
+use net::guard::ForbiddenWebhook;
+use net::http::{ConnectError, DialError, InvalidUrl};
+use net::tls::CaError;
+
+use crate::connection::CONNECT_TIMEOUT;
+
+/// A problem with a webhook's configuration that is detectable without a request.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConfigError {
+    #[error("the sink's URL cannot be used: {0}")]
+    InvalidUrl(#[from] InvalidUrl),
+    #[error(
+        "this node has no signing secret for the sink; check the sink's Secret and `postroad \
+         config status`"
+    )]
+    NoSecret,
+    #[error(transparent)]
+    Ca(#[from] CaError),
+    #[error("the history is off; set `events.days` of the RelayCluster")]
+    HistoryOff,
+}
+
+/// Why a request got no response.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PostError {
+    #[error(transparent)]
+    Config(Arc<ConfigError>),
+    #[error("the sink's URL cannot be used: {0}")]
+    InvalidRequest(#[from] hyper::http::Error),
+    #[error(transparent)]
+    Lookup(#[from] DialError),
+    #[error(transparent)]
+    Forbidden(#[from] ForbiddenWebhook),
+    #[error(transparent)]
+    Connect(ConnectError),
+    #[error("cannot connect within {CONNECT_TIMEOUT:?}")]
+    ConnectTimeout,
+    #[error("the request failed: {}", with_cause(.0))]
+    Http(#[from] hyper::Error),
+}
+
+impl From<ConnectError> for PostError {
+    fn from(error: ConnectError) -> PostError {
+        match error {
+            ConnectError::Http(error) => PostError::Http(error),
+            other => PostError::Connect(other),
+        }
+    }
+}
+
+fn with_cause(error: &hyper::Error) -> String {
+    match error.source() {
+        Some(cause) => format!("{error}: {cause}"),
+        None => error.to_string(),
+    }
+}
