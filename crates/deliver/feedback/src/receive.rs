@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use events::{Filter, Kind};
-use message::Mailbox;
 use message::feedback::token;
+use message::{Mailbox, Ulid};
 use resource::{Catalog, RecipientDisposition};
 use rpc::QueueClient;
 use rpc::client::{CallError, HISTORY_EVENTS_MAX};
@@ -13,7 +13,7 @@ use crate::address::{Key, ReturnPathPayload, VALID_MS};
 use crate::original::{KINDS, OriginalItem};
 use crate::record;
 use crate::report::{Report, mentioned_addresses};
-use crate::return_paths::ReturnPaths;
+use crate::return_paths::{KeyError, ReturnPaths};
 
 /// Maximum lag of the history, in ms. The history is written in the background, so younger messages
 /// may be missing.
@@ -45,6 +45,23 @@ pub enum Disposition {
     Consume(&'static str),
 }
 
+/// A temporary failure to process a message. The caller must defer the message.
+#[derive(Debug, thiserror::Error)]
+pub enum ReceiveError {
+    /// The key that verifies return paths is unavailable.
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    /// The search for the original message failed.
+    #[error("the history cannot be searched: {0}")]
+    History(CallError),
+    /// The original message is recent and has not reached the history.
+    #[error("the history does not have the message {0} yet")]
+    NotInHistory(Ulid),
+    /// The bounce or complaint could not be stored.
+    #[error("the report cannot be recorded: {0}")]
+    Record(CallError),
+}
+
 /// The reason for discarding a message: metric label and explanation.
 type DiscardReason = (&'static str, &'static str);
 
@@ -72,7 +89,7 @@ impl ReturnPaths {
         queue: &QueueClient,
         catalog: &Catalog,
         incoming: &Incoming<'_>,
-    ) -> Result<Disposition, String> {
+    ) -> Result<Disposition, ReceiveError> {
         let key = self.key(queue).await?;
         let (reference, report) = match authenticate(key, incoming) {
             Ok(found) => found,
@@ -109,7 +126,7 @@ impl ReturnPaths {
                     outcome = "not_recorded";
                     break;
                 }
-                Err(error) => return Err(format!("the report cannot be recorded: {error}")),
+                Err(error) => return Err(ReceiveError::Record(error)),
             }
         }
         if matches!(
@@ -175,7 +192,7 @@ async fn look_up_original(
     queue: &QueueClient,
     reference: ReturnPathPayload,
     incoming: &Incoming<'_>,
-) -> Result<OriginalItem, String> {
+) -> Result<OriginalItem, ReceiveError> {
     let filter = Filter {
         message: Some(reference.message),
         tenant: Some(incoming.tenant.to_owned()),
@@ -189,16 +206,13 @@ async fn look_up_original(
             Ok(events) => OriginalItem::new(events, reference.item),
             // The queue nodes keep no history.
             Err(CallError::Declined { .. }) => return Ok(OriginalItem::default()),
-            Err(error) => return Err(format!("the history cannot be searched: {error}")),
+            Err(error) => return Err(ReceiveError::History(error)),
         };
         if original.sender.is_some() || is_old {
             return Ok(original);
         }
     }
-    Err(format!(
-        "the history does not have the message {} yet",
-        reference.message
-    ))
+    Err(ReceiveError::NotInHistory(reference.message))
 }
 
 fn discard((outcome, text): DiscardReason) -> Disposition {
@@ -218,7 +232,7 @@ mod tests {
     fn an_address_expires() {
         let key = Key::new(b"key");
         let sender = Mailbox::parse("ann@shop.example", false).unwrap();
-        let item = (message::Ulid::from_parts(1_000, 7), 0);
+        let item = (Ulid::from_parts(1_000, 7), 0);
         let signed = key.sign("shop", "b.example", item, &sender).unwrap();
         let at = |now_ms| {
             let incoming = Incoming {

@@ -29,12 +29,23 @@ const KEY_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// expire while next hops still retry.
 const AGE_MS_MAX: u64 = VALID_MS - 7 * DAY_MS;
 
+/// Why the signing key cannot be loaded.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum KeyError {
+    /// Reading or creating the key's record failed.
+    #[error("the key for return paths cannot be loaded: {0}")]
+    Call(CallError),
+    /// The shard that stores the key did not answer in time.
+    #[error("the key for return paths cannot be loaded: shard {KEY_SHARD} does not answer")]
+    Timeout,
+}
+
 /// Signs return paths, and processes the mail that comes back to them.
 #[derive(Default)]
 pub struct ReturnPaths {
     key: OnceCell<Key>,
     /// Time and cause of the last failure to load the key. The lock is held while loading.
-    failure: Mutex<Option<(Instant, String)>>,
+    failure: Mutex<Option<(Instant, KeyError)>>,
 }
 
 impl ReturnPaths {
@@ -73,27 +84,26 @@ impl ReturnPaths {
         signed.ok()
     }
 
-    pub(crate) async fn key(&self, queue: &QueueClient) -> Result<&Key, String> {
+    pub(crate) async fn key(&self, queue: &QueueClient) -> Result<&Key, KeyError> {
         if let Some(key) = self.key.get() {
             return Ok(key);
         }
         let mut failure = self.failure.lock().await;
-        if let Some((at, text)) = &*failure
+        if let Some((at, error)) = &*failure
             && at.elapsed() < KEY_RETRY_DELAY
         {
-            return Err(text.clone());
+            return Err(error.clone());
         }
         // Boxed, so that the task of every connection does not grow by it.
         let loading = Box::pin(self.key.get_or_try_init(|| load_key(queue)));
-        let cause = match tokio::time::timeout(KEY_TIMEOUT, loading).await {
+        let error = match tokio::time::timeout(KEY_TIMEOUT, loading).await {
             Ok(Ok(key)) => return Ok(key),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("shard {KEY_SHARD} does not answer"),
+            Ok(Err(error)) => KeyError::Call(error),
+            Err(_) => KeyError::Timeout,
         };
-        let text = format!("the key for return paths cannot be loaded: {cause}");
-        tracing::warn!("{text}; mail keeps its own return path for a minute");
-        *failure = Some((Instant::now(), text.clone()));
-        Err(text)
+        tracing::warn!("{error}; mail keeps its own return path for a minute");
+        *failure = Some((Instant::now(), error.clone()));
+        Err(error)
     }
 }
 

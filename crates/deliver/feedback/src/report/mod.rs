@@ -1,6 +1,11 @@
 //! Parses bounces and complaints. All of their content is untrusted.
 //!
 //! A bounce has status fields (`status`), human-readable text (`notice`), or both.
+//!
+//! Complaints (ARF, RFC 5965) are not parsed with `mail-auth`. Version 0.13.3 keeps only the last
+//! `Original-Rcpt-To`, and drops `opt-out` reports, `Removal-Recipient` and a feedback type
+//! followed by a comment. Its `report` feature would also add an XML parser and a ZIP
+//! library.
 
 mod diagnostic;
 mod notice;

@@ -1,6 +1,7 @@
-//! Splits a report into its MIME parts. \n`mail-parser` parses header fields and decodes bodies.
-//! Multiparts are split here because `mail-parser` recurses into attached messages without a depth
-//! limit, and reports are untrusted.
+//! Splits a report into its MIME parts.
+//!
+//! `mail-parser` parses header fields and decodes bodies. Multiparts are split here because
+//! `mail-parser` recurses into attached messages without a depth limit, and reports are untrusted.
 
 use mail_parser::decoders::base64::base64_decode;
 use mail_parser::decoders::quoted_printable::quoted_printable_decode;

@@ -152,6 +152,38 @@ fn a_complaint_gives_recipients_and_return_paths() {
     );
 }
 
+/// The complaints that the ARF parser of `mail-auth` loses in part or entirely.
+#[test]
+fn complaints_keep_every_recipient_and_feedback_type() {
+    let both = &["bob@else.example", "redacted"][..];
+    let opt_out = ARF
+        .replace("Abuse", "opt-out")
+        .replace("Original-Rcpt-To", "Removal-Recipient");
+    for (report, status) in [
+        (ARF.to_owned(), "abuse"),
+        (ARF.replace("Abuse", "abuse (spam button)"), "abuse"),
+        (opt_out, "opt-out"),
+    ] {
+        let Report::Complaint(found) = parse(&report) else {
+            panic!("not a complaint: {report}")
+        };
+        assert_eq!(found.recipients, both, "{report}");
+        assert_eq!(&*found.detail.status, status);
+    }
+}
+
+/// No test can call the ARF parser of `mail-auth`, because its `report` feature is off. This one
+/// fails on an upgrade instead.
+#[test]
+fn arf_gaps_were_checked_against_the_locked_mail_auth() {
+    let lock = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../Cargo.lock");
+    let lock = std::fs::read_to_string(lock).unwrap();
+    assert!(
+        lock.contains("name = \"mail-auth\"\nversion = \"0.13.3\"\n"),
+        "check whether `Feedback::parse_arf` still has the gaps listed in report/mod.rs"
+    );
+}
+
 #[test]
 fn address_in_display_name_or_comment_is_not_the_recipient() {
     for value in [
