@@ -284,7 +284,7 @@ fn nodes_json(view: &ConfigView, revision: u64) -> Vec<Value> {
             .iter()
             .map(|one| json!({ "key": one.key, "text": one.text }))
             .collect();
-        let ca: String = node.ca_hash.iter().map(|b| format!("{b:02x}")).collect();
+        let ca = data_encoding::HEXLOWER.encode(&node.ca_hash);
         json!({ "role": node.role, "name": node.name, "acknowledged": node.acknowledged,
                 "current": node.acknowledged >= revision, "rejected": rejected, "ca_sha256": ca,
                 "files": (!node.files.is_empty()).then_some(&node.files) })
@@ -294,7 +294,7 @@ fn nodes_json(view: &ConfigView, revision: u64) -> Vec<Value> {
 
 /// Formats the first six bytes of a hash in hexadecimal, for comparing documents.
 pub(super) fn short_hash(hash: &[u8]) -> String {
-    hash.iter().take(6).map(|b| format!("{b:02x}")).collect()
+    data_encoding::HEXLOWER.encode(&hash[..hash.len().min(6)])
 }
 
 #[cfg(test)]

@@ -181,7 +181,7 @@ fn to_json(one: &ConfigListed, body: &Value) -> Value {
         ConfigAudience::Delivery => "delivery",
         ConfigAudience::Queue => "queue",
     };
-    let sha256: String = one.sha256.iter().map(|b| format!("{b:02x}")).collect();
+    let sha256 = data_encoding::HEXLOWER.encode(&one.sha256);
     json!({ "key": one.key, "writer": one.writer, "generation": one.generation, "revision": one.revision,
             "audience": audience, "sha256": sha256, "octets": one.size, "body": body["body"] })
 }

@@ -41,10 +41,7 @@ struct ProviderState {
 /// Builds a key from `name` and a hash of `whole`. Must be stable across nodes and versions.
 fn key_with_hash(name: &str, whole: &str) -> String {
     let tag = message::Digest::compute(whole.as_bytes());
-    let tag: String = tag.0[..8]
-        .iter()
-        .map(|octet| format!("{octet:02x}"))
-        .collect();
+    let tag = data_encoding::HEXLOWER.encode(&tag.0[..8]);
     format!("{}#{tag}", name.trim_end_matches('.').to_ascii_lowercase())
 }
 

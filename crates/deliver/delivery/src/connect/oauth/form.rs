@@ -1,9 +1,9 @@
 //! The body of a token request, for each kind of credential (RFC 6749 sections 4.4.2 and 6).
 
 use std::path::Path;
-use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use resource::{OAuthClient, OAuthCredential};
 use sasl::Secret;
 use zeroize::Zeroizing;
@@ -12,6 +12,12 @@ use super::assertion::{self, AssertionError};
 use crate::connect::credentials::Credential;
 
 const JWT_BEARER: &str = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
+/// The characters that are percent-encoded in `application/x-www-form-urlencoded`.
+const FORM_RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'*');
 
 /// A token request.
 pub(super) struct TokenRequest {
@@ -37,7 +43,7 @@ impl TokenRequest {
                 ("refresh_token", "", vec![client_secret, token])
             }
             OAuthCredential::Certificate => {
-                let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+                let now = util::clock::unix_seconds();
                 let jwt = assertion::sign(client, credential.certificate.as_ref(), now)?;
                 (
                     "client_credentials",
@@ -66,26 +72,12 @@ impl TokenRequest {
             body.push('&');
             body.push_str(name);
             body.push('=');
-            encode(value, &mut body);
+            body.extend(utf8_percent_encode(value, FORM_RESERVED));
         }
         Ok(TokenRequest {
             body: Bytes::from_owner(body),
             secrets: secrets.into_iter().map(|(_, value)| value).collect(),
         })
-    }
-}
-
-/// Percent-encodes a value for `application/x-www-form-urlencoded`.
-fn encode(value: &str, out: &mut String) {
-    const HEX: &[u8; 16] = b"0123456789ABCDEF";
-    for byte in value.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._*".contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            let digits = [byte >> 4, byte & 15].map(|digit| char::from(HEX[usize::from(digit)]));
-            out.push('%');
-            out.extend(digits);
-        }
     }
 }
 
