@@ -1,8 +1,8 @@
 //! Finds the end of a header block and removes forged `Authentication-Results` fields that claim to
 //! be ours. No I/O.
 
-use memchr::{memchr, memmem, memrchr};
-use message::header::{HeaderScanner, HeaderSummary, field_name};
+use memchr::{memmem, memrchr};
+use message::header::{HeaderScanner, HeaderSummary, fields};
 use message::limits::HEADER_BYTES_MAX;
 
 const RESULTS: &[u8] = b"authentication-results";
@@ -29,8 +29,8 @@ pub(crate) fn end_of_header(content: &mut Vec<u8>, searched: usize) -> Option<us
     }
     // A header this large would be rejected, so the body must have started without an empty line.
     let lines = memrchr(b'\n', content).map_or(0, |at| at + 1);
-    let fields = summary(&content[..lines]).size;
-    Some(insert_empty_line(content, fields))
+    let end = summary(&content[..lines]).size;
+    Some(insert_empty_line(content, end))
 }
 
 fn insert_empty_line(content: &mut Vec<u8>, at: usize) -> usize {
@@ -48,37 +48,18 @@ pub(crate) fn is_continuation_line(text: &[u8]) -> bool {
 pub(crate) fn without_forged(block: &[u8], id: &str) -> Option<(Vec<u8>, u64)> {
     let (mut kept, mut removed) = (Vec::new(), 0);
     let (mut at, mut copied) = (0, 0);
-    while at < block.len() {
-        let field = first_field(&block[at..]);
-        if is_forged(field, id) {
+    for field in fields(block) {
+        if field.is(RESULTS) && verify::claims_authserv_id(field.value, id) {
             kept.extend_from_slice(&block[copied..at]);
-            copied = at + field.len();
+            copied = at + field.whole.len();
             removed += 1;
         }
-        at += field.len();
+        at += field.whole.len();
     }
     (removed > 0).then(|| {
         kept.extend_from_slice(&block[copied..]);
         (kept, removed)
     })
-}
-
-/// Returns the first line with its continuation lines.
-fn first_field(text: &[u8]) -> &[u8] {
-    let mut end = 0;
-    while end == 0 || is_continuation_line(&text[end..]) {
-        match memchr(b'\n', &text[end..]) {
-            Some(length) => end += length + 1,
-            None => return text,
-        }
-    }
-    &text[..end]
-}
-
-fn is_forged(field: &[u8], id: &str) -> bool {
-    field_name(field).is_some_and(|name| name.eq_ignore_ascii_case(RESULTS))
-        && memchr(b':', field)
-            .is_some_and(|colon| verify::claims_authserv_id(&field[colon + 1..], id))
 }
 
 /// Recomputes the summary of a header block that was modified after the session parsed it.

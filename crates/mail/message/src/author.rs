@@ -4,7 +4,7 @@ mod claimed;
 
 pub use claimed::{AUTHORS_MAX, AuthorError, Authors};
 
-use crate::header::field_name;
+use crate::header::{Field, fields};
 use crate::{Domain, Mailbox};
 
 /// Start of the Unicode private-use range into which quoted special characters are mapped, so that
@@ -17,28 +17,15 @@ const MASK_BASE: u32 = 0xF_0000;
 /// Mail clients parse malformed fields differently, so every address that a client might display is
 /// included.
 pub fn from_addresses(block: &[u8]) -> Vec<Option<Mailbox>> {
-    let mut fields: Vec<Vec<u8>> = Vec::new();
-    let mut is_from = false;
-    for line in block.split_inclusive(|byte| *byte == b'\n') {
-        let mut value = line;
-        if !matches!(line.first(), Some(b' ' | b'\t')) {
-            let name = field_name(line).filter(|name| name.eq_ignore_ascii_case(b"from"));
-            is_from = name.is_some();
-            if is_from {
-                let colon = line.iter().position(|byte| *byte == b':');
-                value = &line[colon.map_or(0, |colon| colon + 1)..];
-                fields.push(Vec::new());
-            }
-        }
-        if let Some(field) = fields.last_mut().filter(|_| is_from) {
-            field.extend_from_slice(value);
-        }
-    }
-    let of_field = |field: Vec<u8>| match addresses(&field) {
+    // The colon must be on the field's first line.
+    let is_from = |field: &Field| {
+        field.is(b"from") && !field.whole[..field.whole.len() - field.value.len()].contains(&b'\n')
+    };
+    let of_field = |field: Field| match addresses(field.value) {
         none if none.is_empty() => vec![None],
         found => found,
     };
-    fields.into_iter().flat_map(of_field).collect()
+    fields(block).filter(is_from).flat_map(of_field).collect()
 }
 
 /// Parses an address list. `None` represents an invalid address.

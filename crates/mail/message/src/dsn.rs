@@ -319,7 +319,7 @@ fn write_part(text: &mut String, boundary: &str, about: &str, kind: (&str, &str)
     );
     match plain {
         Some(content) => text.push_str(content),
-        None => seven_bit::quoted_printable(content, text),
+        None => text.push_str(&crate::mime::quoted_printable(content)),
     }
     text.push_str("\r\n");
 }

@@ -1,7 +1,9 @@
-//! Streaming header scanner that extracts the block size, the `Received` count and a few field
-//! values, without parsing MIME.
+//! Header blocks, without MIME parsing.
+//!
+//! [`fields`] splits a block that is in memory. [`HeaderScanner`] reads one as a stream, and
+//! extracts its size, the `Received` count and a few field values.
 
-use memchr::memchr;
+use memchr::{memchr, memchr_iter};
 
 use crate::limits::{FIELD_BYTES_MAX, HEADER_BYTES_MAX, MESSAGE_ID_BYTES_MAX};
 use crate::reply::truncate_utf8;
@@ -43,12 +45,12 @@ pub struct HeaderScanner {
     /// Whether the untruncated current line has non-ASCII bytes.
     line_eight_bit: bool,
     /// The field that continuation lines are appended to.
-    open: Option<Field>,
+    open: Option<SummaryField>,
     done: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Field {
+enum SummaryField {
     MessageId,
     From,
     Subject,
@@ -175,16 +177,16 @@ impl HeaderScanner {
         } else if is("date") {
             self.summary.has_date = true;
         } else if is("message-id") {
-            self.open(Field::MessageId, rest);
+            self.open(SummaryField::MessageId, rest);
         } else if is("from") {
-            self.open(Field::From, rest);
+            self.open(SummaryField::From, rest);
         } else if is("subject") {
-            self.open(Field::Subject, rest);
+            self.open(SummaryField::Subject, rest);
         }
     }
 
     /// Starts recording a field's value, unless the field occurred before.
-    fn open(&mut self, field: Field, rest: &[u8]) {
+    fn open(&mut self, field: SummaryField, rest: &[u8]) {
         let value = self.value(field);
         if value.is_none() {
             let text = String::from_utf8_lossy(rest);
@@ -204,13 +206,55 @@ impl HeaderScanner {
         }
     }
 
-    fn value(&mut self, field: Field) -> &mut Option<String> {
+    fn value(&mut self, field: SummaryField) -> &mut Option<String> {
         match field {
-            Field::MessageId => &mut self.summary.message_id,
-            Field::From => &mut self.summary.from,
-            Field::Subject => &mut self.summary.subject,
+            SummaryField::MessageId => &mut self.summary.message_id,
+            SummaryField::From => &mut self.summary.from,
+            SummaryField::Subject => &mut self.summary.subject,
         }
     }
+}
+
+/// A raw header field.
+#[derive(Clone, Copy, Debug)]
+pub struct Field<'a> {
+    /// The text before the first colon, without trailing whitespace. Unlike [`field_name`], it is
+    /// not validated.
+    pub name: &'a [u8],
+    /// The text after the colon, including line endings.
+    pub value: &'a [u8],
+    /// The name, the colon and the value.
+    pub whole: &'a [u8],
+}
+
+impl Field<'_> {
+    /// Returns whether the field has this name, ignoring case.
+    pub fn is(&self, name: &[u8]) -> bool {
+        self.name.eq_ignore_ascii_case(name)
+    }
+}
+
+/// Splits a header block into fields, each with its continuation lines (RFC 5322 section 2.2.3).
+///
+/// Every byte of `block` is in exactly one [`Field::whole`]. A line without a colon, such as the
+/// blank line, yields an empty name and value and does not end the iteration.
+#[inline]
+pub fn fields(block: &[u8]) -> impl Iterator<Item = Field<'_>> {
+    let mut rest = block;
+    std::iter::from_fn(move || {
+        if rest.is_empty() {
+            return None;
+        }
+        let ends_field = |lf: &usize| !matches!(rest.get(lf + 1), Some(b' ' | b'\t'));
+        let end = memchr_iter(b'\n', rest).find(ends_field);
+        let (whole, after) = rest.split_at(end.map_or(rest.len(), |end| end + 1));
+        rest = after;
+        let colon = memchr(b':', whole);
+        let (name, value) = colon.map_or((&b""[..], &b""[..]), |colon| {
+            (whole[..colon].trim_ascii_end(), &whole[colon + 1..])
+        });
+        Some(Field { name, value, whole })
+    })
 }
 
 /// Returns the field name if `line` starts a header field: printable ASCII before a colon (RFC 5322
@@ -255,6 +299,25 @@ mod tests {
         let summary = scan("Message-ID: <a\0b\x1b[2J@x>\r\nFrom: A\t<a@b>\r\n\r\n");
         assert_eq!(summary.message_id.as_deref(), Some("<a?b?[2J@x>"));
         assert_eq!(summary.from.as_deref(), Some("A\t<a@b>"));
+    }
+
+    #[test]
+    fn fields_keep_folds_and_cover_every_byte() {
+        let block = b"A : b\r\n\tc:d\r\nno colon\nE:\r\n\r\nF: g";
+        let split: Vec<_> = fields(block).map(|one| (one.name, one.value)).collect();
+        let expected = [
+            ("A", " b\r\n\tc:d\r\n"),
+            ("", ""),
+            ("E", "\r\n"),
+            ("", ""),
+            ("F", " g"),
+        ];
+        assert_eq!(
+            split,
+            expected.map(|(name, value)| (name.as_bytes(), value.as_bytes()))
+        );
+        let whole: Vec<_> = fields(block).map(|one| one.whole).collect();
+        assert_eq!(whole.concat(), block);
     }
 
     #[test]

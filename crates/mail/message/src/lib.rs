@@ -2,7 +2,7 @@
 //! DSNs.
 //!
 //! Constructors validate their input, so every value is valid. The crate deliberately has no MIME
-//! tree (see the `mime` crate), clocks, randomness or serialization.
+//! tree ([`mime`] works on streams), clocks, randomness or serialization.
 //!
 //! The main types are [`Envelope`] (sender and recipients) and [`Reply`] (an SMTP reply).
 
@@ -40,7 +40,7 @@ pub use mbox::is_mbox_line;
 pub use notify::{MessageDsn, Notify, RecipientDsn, ReturnContent};
 pub use relay_mark::RelayMark;
 pub use reply::{EnhancedCode, Reply, ReplyError, ReplyLine, ReplyParser};
-pub use shown::AddressDetail;
+pub use shown::{AddressDetail, ParseAddressDetailError};
 
 /// Returns a message's shard: the low byte of its ID modulo `shards`, which is a power of two of at
 /// most 256.

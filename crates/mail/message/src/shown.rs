@@ -131,17 +131,24 @@ impl fmt::Display for AddressDetail {
     }
 }
 
+/// A word that is not the name of an [`AddressDetail`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{input}` does not say how much of an address is shown: write full, domain or none")]
+pub struct ParseAddressDetailError {
+    input: String,
+}
+
 impl FromStr for AddressDetail {
-    type Err = String;
-    fn from_str(text: &str) -> Result<AddressDetail, String> {
-        let found = WORDS
+    type Err = ParseAddressDetailError;
+
+    fn from_str(text: &str) -> Result<AddressDetail, Self::Err> {
+        WORDS
             .iter()
-            .find(|(word, _)| word.eq_ignore_ascii_case(text.trim()));
-        found.map(|(_, detail)| *detail).ok_or_else(|| {
-            format!(
-                "`{text}` does not say how much of an address is shown: write full, domain or none"
-            )
-        })
+            .find(|(word, _)| word.eq_ignore_ascii_case(text.trim()))
+            .map(|(_, detail)| *detail)
+            .ok_or_else(|| ParseAddressDetailError {
+                input: text.to_owned(),
+            })
     }
 }
 

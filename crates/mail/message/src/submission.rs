@@ -126,12 +126,9 @@ impl SubmittedHeader {
     /// Not kept while the header arrives: for short fields the list is many times their size.
     fn field_starts(&self) -> Vec<(String, usize)> {
         let (mut starts, mut at) = (Vec::new(), self.mbox_end);
-        for line in self.buffer[at..self.end].split_inclusive(|byte| *byte == b'\n') {
-            if !matches!(line[0], b' ' | b'\t') {
-                let name = String::from_utf8_lossy(field_name(line).unwrap_or_default());
-                starts.push((name.to_ascii_lowercase(), at));
-            }
-            at += line.len();
+        for field in crate::header::fields(&self.buffer[at..self.end]) {
+            starts.push((String::from_utf8_lossy(field.name).to_ascii_lowercase(), at));
+            at += field.whole.len();
         }
         starts
     }

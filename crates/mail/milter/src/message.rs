@@ -1,7 +1,7 @@
 //! A message as milters see it, and their changes to it.
 
 use bytes::Bytes;
-use memchr::memchr;
+use memchr::{memchr, memrchr};
 use message::header::field_name;
 
 use crate::limits::HEADER_GROWTH_BYTES_MAX;
@@ -135,14 +135,10 @@ impl Message {
 /// Returns the length in bytes of the field at the start of `text`, including continuation lines
 /// (RFC 5322 section 2.2.3).
 fn field_length(text: &[u8]) -> Option<usize> {
-    let mut end = memchr(b'\n', text)? + 1;
-    field_name(&text[..end])?;
-    while matches!(text.get(end), Some(b' ' | b'\t'))
-        && let Some(lf) = memchr(b'\n', &text[end..])
-    {
-        end += lf + 1;
-    }
-    Some(end)
+    let field = message::header::fields(text).next()?.whole;
+    field_name(&field[..memchr(b'\n', field)?])?;
+    // An unterminated last line is not part of the field.
+    Some(memrchr(b'\n', field)? + 1)
 }
 
 /// The lines of a text, without their ends.

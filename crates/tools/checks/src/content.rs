@@ -6,7 +6,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD_PAD_INDIFFERENT;
 use encoding_rs::Encoding;
 use mail_parser::decoders::quoted_printable::quoted_printable_decode;
-use message::mime::{Field, Part, Parts};
+use message::header::Field;
+use message::mime::{Part, Parts};
 
 use crate::finding::{Check, Finding, quote};
 use crate::message::Message;

@@ -1,7 +1,7 @@
 //! Restores the form in which a saved message was sent, and splits it into header and body.
 
-use message::header::field_name;
-use message::mime::{Field, HEADER_BYTES_MAX};
+use message::header::{Field, field_name};
+use message::mime::HEADER_BYTES_MAX;
 
 use crate::finding::Finding;
 use crate::header::SYNTAX;
@@ -62,7 +62,7 @@ impl<'a> Message<'a> {
         Ok(Message {
             header,
             body,
-            fields: message::mime::fields(header).collect(),
+            fields: message::header::fields(header).collect(),
         })
     }
 

@@ -43,7 +43,7 @@ impl Authors {
     /// See [`AuthorError`].
     pub fn from_header(block: &[u8]) -> Result<Authors, AuthorError> {
         let mut authors = Authors::default();
-        for field in fields(block) {
+        for field in fields_split_at_bare_cr(block) {
             let name = field_name(field).unwrap_or_default();
             let value = field.splitn(2, |byte| *byte == b':').nth(1);
             let value = || String::from_utf8_lossy(value.unwrap_or_default());
@@ -89,8 +89,9 @@ impl Authors {
     }
 }
 
-/// Each field with its continuation lines. A bare CR ends a line too, as it does for some readers.
-fn fields(block: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// Like [`crate::header::fields`], but a bare CR also ends a line. Some mail clients read it that
+/// way, so it must not hide a From field.
+fn fields_split_at_bare_cr(block: &[u8]) -> impl Iterator<Item = &[u8]> {
     block.chunk_by(|byte, next| {
         !matches!(byte, b'\r' | b'\n') || matches!(next, b'\r' | b'\n' | b' ' | b'\t')
     })

@@ -4,8 +4,7 @@ use std::fmt::Write;
 
 /// Maximum line length in bytes, excluding CRLF (RFC 5322 section 2.1.1).
 const LINE_BYTES_MAX: usize = 998;
-/// Preferred maximum line width (RFC 5322 section 2.1.1), and the limit for quoted-printable
-/// (RFC 2045 section 6.7).
+/// Preferred maximum line width (RFC 5322 section 2.1.1).
 const COLUMNS: usize = 76;
 /// Maximum payload characters of an encoded word, which is limited to 75 with its delimiters
 /// (RFC 2047 section 2).
@@ -32,38 +31,6 @@ pub(super) fn is_seven_bit_clean(content: &[u8]) -> bool {
         }
     }
     true
-}
-
-/// Encodes `content` losslessly as quoted-printable (RFC 2045 section 6.7).
-pub(super) fn quoted_printable(content: &[u8], out: &mut String) {
-    let mut column = 0;
-    let mut rest = content;
-    while let Some((&byte, after)) = rest.split_first() {
-        if let Some(next) = rest.strip_prefix(b"\r\n") {
-            out.push_str("\r\n");
-            (column, rest) = (0, next);
-            continue;
-        }
-        // Some hops strip trailing whitespace.
-        let last = after.is_empty() || after.starts_with(b"\r\n");
-        let literal = match byte {
-            b' ' | b'\t' => !last,
-            byte => byte.is_ascii_graphic() && byte != b'=',
-        };
-        let width = if literal { 1 } else { 3 };
-        // One column is for the `=` of a soft line break.
-        if column + width > COLUMNS - 1 {
-            out.push_str("=\r\n");
-            column = 0;
-        }
-        if literal {
-            out.push(char::from(byte));
-        } else {
-            let _ = write!(out, "={byte:02X}");
-        }
-        column += width;
-        rest = after;
-    }
 }
 
 /// Encodes `text` as space-separated encoded words (RFC 2047), never splitting a character.
@@ -139,40 +106,7 @@ fn escape(text: &str, stays: impl Fn(char) -> bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
-
-    /// Reference quoted-printable decoder.
-    fn decode(text: &str) -> Vec<u8> {
-        let text = text.replace("=\r\n", "");
-        let mut parts = text.split('=');
-        let mut out = parts.next().unwrap_or_default().as_bytes().to_vec();
-        for part in parts {
-            out.push(u8::from_str_radix(&part[..2], 16).unwrap());
-            out.extend_from_slice(&part.as_bytes()[2..]);
-        }
-        out
-    }
-
-    proptest! {
-        #[test]
-        fn quoted_printable_round_trips_with_short_lines(
-            pieces in proptest::collection::vec(prop_oneof![
-                Just(b"\r\n".to_vec()), Just(b" ".to_vec()), Just(b"=".to_vec()), Just(b"\r".to_vec()), Just("ü€".as_bytes().to_vec()),
-                proptest::collection::vec(any::<u8>(), 0..80), Just(b"word word".to_vec()), Just(vec![b'x'; 75]),
-            ], 0..20)
-        ) {
-            let content = pieces.concat();
-            let mut text = String::new();
-            quoted_printable(&content, &mut text);
-            prop_assert_eq!(decode(&text), content);
-            prop_assert!(is_seven_bit_clean(text.as_bytes()));
-            for line in text.split("\r\n") {
-                prop_assert!(line.len() <= COLUMNS && !line.ends_with([' ', '\t']), "{:?}", line);
-            }
-        }
-    }
 
     #[test]
     fn detects_content_that_is_not_seven_bit_clean() {

@@ -16,6 +16,15 @@ pub(crate) fn escape(byte: u8, out: &mut Vec<u8>) {
     out.extend_from_slice(&[b'=', digit(byte >> 4), digit(byte)]);
 }
 
+/// Encodes all of `content` as quoted-printable.
+pub(crate) fn quoted_printable(content: &[u8]) -> String {
+    let (mut encoder, mut out) = (Encoder::quoted_printable(), Vec::new());
+    encoder.push(content, &mut out);
+    encoder.finish(&mut out);
+    // The encoder writes only ASCII.
+    out.into_iter().map(char::from).collect()
+}
+
 /// A streaming encoder for a body.
 #[derive(Debug)]
 pub(crate) enum Encoder {
@@ -89,7 +98,7 @@ impl Encoder {
                         *column += run;
                         rest = &rest[run..];
                     } else {
-                        quoted_printable(*byte, column, pending, out);
+                        encode_byte(*byte, column, pending, out);
                         rest = after;
                     }
                 }
@@ -179,7 +188,7 @@ fn plain_run(text: &[u8], room: usize) -> usize {
     near[..end.unwrap_or(near.len())].trim_ascii_end().len()
 }
 
-fn quoted_printable(byte: u8, column: &mut usize, pending: &mut Option<u8>, out: &mut Vec<u8>) {
+fn encode_byte(byte: u8, column: &mut usize, pending: &mut Option<u8>, out: &mut Vec<u8>) {
     match pending.take() {
         Some(b'\r') if byte == b'\n' => {
             out.extend_from_slice(b"\r\n");
@@ -281,6 +290,9 @@ mod tests {
             let content = pieces.concat();
             let text = encoded(Encoder::quoted_printable(), &content, piece);
             prop_assert_eq!(decode(&text), &content[..]);
+            let at_once = quoted_printable(&content);
+            prop_assert_eq!(decode(&at_once), &content[..]);
+            prop_assert!(!at_once.contains('\0'));
             for line in text.split("\r\n") {
                 prop_assert!(line.len() <= COLUMNS && !line.ends_with([' ', '\t']), "{:?}", line);
                 prop_assert!(line.is_ascii() && !line.contains(['\r', '\n']));

@@ -2,9 +2,9 @@
 
 use memchr::memmem;
 
+use crate::header::{Field, fields};
 use crate::mime::BOUNDARY_BYTES_MAX;
 use crate::mime::field::parameters::{self, Parameter};
-use crate::mime::header::{Field, fields};
 
 /// Fields with a signature over the body (RFC 6376, RFC 8617).
 const SIGNATURES: [&[u8]; 3] = [b"DKIM-Signature", b"ARC-Message-Signature", b"ARC-Seal"];

@@ -1,28 +1,9 @@
-//! Splits header blocks into fields and rewrites them.
+//! Rewrites header blocks for a next hop that does not accept them as they are.
 
-use memchr::{memchr, memchr_iter};
-
+use crate::header::fields;
 use crate::mime::field;
 use crate::mime::look::ContentScan;
 use crate::mime::{LINE_BYTES_MAX, NextHopSupport};
-
-/// A raw header field.
-#[derive(Clone, Copy, Debug)]
-pub struct Field<'a> {
-    /// The text before the first colon.
-    pub name: &'a [u8],
-    /// The text after the colon, including line endings.
-    pub value: &'a [u8],
-    /// The name, the colon and the value.
-    pub whole: &'a [u8],
-}
-
-impl Field<'_> {
-    /// Whether it has this name, in any letter case.
-    pub fn is(&self, name: &[u8]) -> bool {
-        self.name.eq_ignore_ascii_case(name)
-    }
-}
 
 /// Changes to apply to a header block when its body is converted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,25 +20,6 @@ pub(crate) struct HeaderChange {
     pub(crate) as_text: bool,
     /// Addresses without an ASCII form are percent-encoded.
     pub(crate) forces_ascii: bool,
-}
-
-/// Returns the fields of a header block. A line without a colon yields a field with an empty name.
-pub fn fields(block: &[u8]) -> impl Iterator<Item = Field<'_>> {
-    let mut rest = block;
-    std::iter::from_fn(move || {
-        if rest.is_empty() {
-            return None;
-        }
-        let folded = |end: &usize| !matches!(rest.get(end + 1), Some(b' ' | b'\t'));
-        let end = memchr_iter(b'\n', rest).find(folded);
-        let (whole, after) = rest.split_at(end.map_or(rest.len(), |end| end + 1));
-        rest = after;
-        let colon = memchr(b':', whole);
-        let (name, value) = colon.map_or((&b""[..], &b""[..]), |colon| {
-            (whole[..colon].trim_ascii_end(), &whole[colon + 1..])
-        });
-        Some(Field { name, value, whole })
-    })
 }
 
 /// Returns whether a header block or field has long lines or bytes that the next hop does not

@@ -35,8 +35,9 @@ mod rewrite;
 mod survey;
 mod walk;
 
+pub(crate) use encode::quoted_printable;
 pub use entity::is_signed;
-pub use header::{Field, fields, has_utf8_header};
+pub use header::has_utf8_header;
 pub use look::ContentScan;
 pub use parts::{Part, Parts};
 pub use rewrite::Rewriter;

@@ -1,8 +1,8 @@
 //! The parts of a message that is in memory, for callers that inspect it and change nothing.
 
+use crate::header::fields;
 use crate::mime::entity::{BodyKind, Entity};
 use crate::mime::field::parameters;
-use crate::mime::header::fields;
 use crate::mime::walk::{MimeParser, Visitor};
 
 /// A part that is not a multipart. An attached message is one part.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use message::author;
-use message::header::field_name;
+use message::header::{self, Field};
 use message::limits::HEADER_BYTES_MAX;
 
 use crate::route::Hop;
@@ -22,7 +22,7 @@ mod tests;
 /// Otherwise the message is not edited.
 const HEADER_SEARCH_BYTES: usize = 2 * HEADER_BYTES_MAX;
 
-const SIGNATURE: &str = "DKIM-Signature";
+const SIGNATURE: &[u8] = b"DKIM-Signature";
 
 /// What to change for one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -47,7 +47,7 @@ impl HeaderEdit {
 
     /// Edits a header block without its empty line.
     pub(crate) fn apply(&self, block: &[u8]) -> Vec<u8> {
-        let mut fields = fields(block);
+        let mut fields: Vec<Field> = header::fields(block).collect();
         let from = self.sender.as_deref();
         if let Some(from) = from.and_then(|address| new_from(&fields, address)) {
             return replace_author(&fields, &from);
@@ -55,7 +55,8 @@ impl HeaderEdit {
         if self.single_signature {
             keep_one_signature(&mut fields);
         }
-        fields.concat()
+        let kept: Vec<&[u8]> = fields.iter().map(|field| field.whole).collect();
+        kept.concat()
     }
 }
 
@@ -101,18 +102,18 @@ impl Editor {
 }
 
 /// The fields that replace From; `None` if the message is from `address` alone already.
-fn new_from(fields: &[&[u8]], address: &str) -> Option<Vec<u8>> {
-    let count = |name: &str| fields.iter().filter(|field| has_name(field, name)).count();
-    let from = fields.iter().find(|field| has_name(field, "From"));
-    let authors = from.map_or_else(Vec::new, |from| authors::parse(value(from)));
+fn new_from(fields: &[Field], address: &str) -> Option<Vec<u8>> {
+    let count = |name: &[u8]| fields.iter().filter(|field| field.is(name)).count();
+    let from = fields.iter().find(|field| field.is(b"From"));
+    let authors = from.map_or_else(Vec::new, |from| authors::parse(from.value));
     let is_account = matches!(&authors[..], [only] if only.has_address(address));
-    if is_account && count("From") == 1 && count("Sender") == 0 {
+    if is_account && count(b"From") == 1 && count(b"Sender") == 0 {
         return None;
     }
     let name = authors.first().map_or(&[][..], |first| &first.name[..]);
     let mut written = [&b"From: "[..], &authors::mailbox(name, address), b"\r\n"].concat();
     let reply_to: Vec<Vec<u8>> = authors.iter().filter_map(|one| one.mailbox()).collect();
-    if !is_account && !reply_to.is_empty() && count("Reply-To") == 0 {
+    if !is_account && !reply_to.is_empty() && count(b"Reply-To") == 0 {
         written.extend_from_slice(b"Reply-To: ");
         written.extend(reply_to.join(&b",\r\n "[..]));
         written.extend_from_slice(b"\r\n");
@@ -121,14 +122,14 @@ fn new_from(fields: &[&[u8]], address: &str) -> Option<Vec<u8>> {
 }
 
 /// Replaces the first From field with `from`. Also removes DKIM signatures, since they cover From.
-fn replace_author(fields: &[&[u8]], from: &[u8]) -> Vec<u8> {
+fn replace_author(fields: &[Field], from: &[u8]) -> Vec<u8> {
     let mut from = Some(from);
     let mut written = Vec::new();
     for field in fields {
-        if has_name(field, "From") {
+        if field.is(b"From") {
             written.extend_from_slice(from.take().unwrap_or_default());
-        } else if !has_name(field, "Sender") && !has_name(field, SIGNATURE) {
-            written.extend_from_slice(field);
+        } else if !field.is(b"Sender") && !field.is(SIGNATURE) {
+            written.extend_from_slice(field.whole);
         }
     }
     written.extend_from_slice(from.unwrap_or_default());
@@ -137,39 +138,24 @@ fn replace_author(fields: &[&[u8]], from: &[u8]) -> Vec<u8> {
 
 /// Keeps the signature most useful for DMARC. Prefers the author's domain, then RSA, which every
 /// receiver verifies.
-fn keep_one_signature(fields: &mut Vec<&[u8]>) {
-    let from = fields.iter().find(|field| has_name(field, "From"));
-    let domain = from.and_then(|from| author::domains(value(from)).into_iter().flatten().next());
+fn keep_one_signature(fields: &mut Vec<Field>) {
+    let from = fields.iter().find(|field| field.is(b"From"));
+    let domain = from.and_then(|from| author::domains(from.value).into_iter().flatten().next());
     let domain = format!(".{}", domain.unwrap_or_default());
-    let rank = |field: &[u8]| {
+    let rank = |field: Field| {
         let is_aligned = domain.ends_with(&format!(".{}", tag(field, "d")));
         (!is_aligned, tag(field, "a") != "rsa-sha256")
     };
-    let signatures = (0..fields.len()).filter(|n| has_name(fields[*n], SIGNATURE));
+    let signatures = (0..fields.len()).filter(|n| fields[*n].is(SIGNATURE));
     let best = signatures.min_by_key(|n| rank(fields[*n]));
     let mut positions = 0..;
-    fields.retain(|field| positions.next() == best || !has_name(field, SIGNATURE));
+    fields.retain(|field| positions.next() == best || !field.is(SIGNATURE));
 }
 
 /// The value of a signature's tag in lower case; empty if there is none.
-fn tag(field: &[u8], name: &str) -> String {
-    let text = String::from_utf8_lossy(value(field));
+fn tag(field: Field, name: &str) -> String {
+    let text = String::from_utf8_lossy(field.value);
     let mut tags = text.split(';').filter_map(|tag| tag.split_once('='));
     let found = tags.find(|(key, _)| key.trim() == name);
     found.map_or_else(String::new, |(_, value)| value.trim().to_ascii_lowercase())
-}
-
-/// Splits a header into fields, including continuation lines and line endings.
-fn fields(block: &[u8]) -> Vec<&[u8]> {
-    let continues = |byte: &u8, next: &u8| *byte != b'\n' || matches!(next, b' ' | b'\t');
-    block.chunk_by(continues).collect()
-}
-
-fn has_name(field: &[u8], name: &str) -> bool {
-    field_name(field).is_some_and(|found| found.eq_ignore_ascii_case(name.as_bytes()))
-}
-
-/// Returns the part of a field after the colon.
-fn value(field: &[u8]) -> &[u8] {
-    &field[memchr::memchr(b':', field).map_or(0, |colon| colon + 1)..]
 }

@@ -6,8 +6,9 @@ pub(crate) mod parameters;
 mod percent;
 pub(crate) mod words;
 
+use crate::header::Field;
 use crate::mime::NextHopSupport;
-use crate::mime::header::{Field, needs_conversion};
+use crate::mime::header::needs_conversion;
 use line::FieldWriter;
 use words::Token;
 

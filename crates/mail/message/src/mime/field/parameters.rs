@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use super::line::FieldWriter;
 use super::percent;
 use super::words::{self, decode_unlabeled};
+use crate::header::Field;
 use crate::mime::PARAMETERS_MAX;
-use crate::mime::header::Field;
 
 /// Maximum bytes of a parameter that is written unchanged.
 const PLAIN_BYTES_MAX: usize = 800;

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 
 use super::line::FieldWriter;
 use super::words::split;
+use crate::header::Field;
 use crate::mime::encode::HEXADECIMAL;
-use crate::mime::header::Field;
 
 /// Encodes a byte as `%XX`.
 pub(super) fn encode(byte: u8) -> [u8; 3] {

@@ -2,8 +2,8 @@
 
 use mail_parser::{Address, HeaderValue, MessageParser, MimeHeaders};
 
+use crate::header::fields;
 use crate::mime::LINE_BYTES_MAX;
-use crate::mime::header::fields;
 
 fn rewritten(field: &[u8]) -> String {
     let mut out = Vec::new();
