@@ -1,5 +1,7 @@
 //! Small helpers that several crates share.
 
+pub mod clock;
 mod log_limiter;
+pub mod text;
 
 pub use log_limiter::LogLimiter;

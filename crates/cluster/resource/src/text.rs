@@ -1,5 +1,9 @@
 //! Decodes a file's bytes to text, in any Unicode encoding that editors use.
 
+use util::text::Utf16;
+
+/// Without a byte-order mark, UTF-16 is detected by YAML files starting with ASCII characters.
+const SNIFF_BYTES: usize = 4;
 /// The byte-order mark in UTF-8.
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 /// The DOS end-of-file character.
@@ -10,8 +14,7 @@ const END_OF_TEXT: char = '\u{1a}';
 pub fn file_bytes_max(start: &[u8]) -> u64 {
     let bytes_per_unit = match start {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => 4,
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => 2,
-        [1..=255, 0, 1..=255, 0, ..] | [0, 1..=255, 0, 1..=255, ..] => 2,
+        _ if Utf16::detect(start, SNIFF_BYTES).is_some() => 2,
         _ => 1,
     };
     crate::parse::FILE_BYTES_MAX as u64 * bytes_per_unit
@@ -26,12 +29,10 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xff, 0xfe, 0, 0, rest @ ..] => utf32(rest, u32::from_le_bytes)?,
         [0, 0, 0xfe, 0xff, rest @ ..] => utf32(rest, u32::from_be_bytes)?,
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        // Without a byte-order mark, rely on YAML files starting with an ASCII character.
-        [1..=255, 0, 1..=255, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
-        [0, 1..=255, 0, 1..=255, ..] => utf16(bytes, u16::from_be_bytes)?,
-        bytes => utf8(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes))?,
+        _ => match Utf16::detect(bytes, SNIFF_BYTES) {
+            Some(text) => text.decode().ok_or_else(|| damaged("UTF-16"))?,
+            None => utf8(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes))?,
+        },
     };
     if let Some(at) = text.find('\0') {
         return Err(format!(
@@ -80,14 +81,6 @@ fn utf8(bytes: &[u8]) -> Result<String, String> {
             bytes.get(at).copied().unwrap_or_default()
         )
     })
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
-    let pairs = bytes.chunks_exact(2);
-    let whole = pairs.remainder().is_empty();
-    let units: Vec<u16> = pairs.map(|pair| unit([pair[0], pair[1]])).collect();
-    let text = String::from_utf16(&units).ok().filter(|_| whole);
-    text.ok_or_else(|| damaged("UTF-16"))
 }
 
 fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Result<String, String> {
