@@ -111,19 +111,8 @@ pub fn owner<K: Resource<DynamicType = ()>>(object: &K) -> Value {
 /// Removes `null` fields recursively. They mean the same as absent fields to the operator, but not
 /// to every reader.
 pub fn without_nulls(mut value: Value) -> Value {
-    strip_nulls(&mut value);
+    resource::strip_nulls(&mut value);
     value
-}
-
-fn strip_nulls(value: &mut Value) {
-    match value {
-        Value::Object(map) => {
-            map.retain(|_, value| !value.is_null());
-            map.values_mut().for_each(strip_nulls);
-        }
-        Value::Array(list) => list.iter_mut().for_each(strip_nulls),
-        _ => {}
-    }
 }
 
 #[cfg(test)]

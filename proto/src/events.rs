@@ -203,15 +203,15 @@ impl From<&ReportQuery> for v1::ReportQuery {
 }
 
 impl TryFrom<v1::ReportQuery> for ReportQuery {
-    type Error = String;
+    type Error = ::events::ParseError;
 
-    fn try_from(query: v1::ReportQuery) -> Result<Self, String> {
+    fn try_from(query: v1::ReportQuery) -> Result<Self, Self::Error> {
         Ok(Self {
             by: query
                 .by
                 .iter()
                 .map(|by| by.parse())
-                .collect::<Result<_, String>>()?,
+                .collect::<Result<_, _>>()?,
             tenant: query.tenant,
             domain: query.domain,
             class: query.class,

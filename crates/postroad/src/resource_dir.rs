@@ -11,13 +11,14 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use delivery::{Credential, Credentials};
 use parking_lot::Mutex;
 use resource::{Catalog, Compiled, DocumentKind, InvalidResources};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
+use util::clock::unix_ms;
 
 use crate::secret_files::{self, Secrets};
 use files::{Fingerprint, fingerprint, read_files};
@@ -389,7 +390,7 @@ impl Watcher {
                 tracing::info!(%path, inbound, networks, "resources read again");
             }
             let before = self.catalog_tx.borrow().clone().unwrap_or_default();
-            let catalog = catalog.carry_over_from(&before, now_ms());
+            let catalog = catalog.carry_over_from(&before, unix_ms());
             self.catalog_tx.send_replace(Some(Arc::new(catalog)));
         }
         self.status_tx.send_replace(found.status());
@@ -428,12 +429,6 @@ impl Watcher {
         self.status_tx
             .send_modify(|status| status.rejected = Some(fault));
     }
-}
-
-/// Returns the time in milliseconds since the Unix epoch.
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    since.map_or(0, |since| since.as_millis() as u64)
 }
 
 /// Reads and compiles a directory's resources, without its Secrets. Also returns notes about

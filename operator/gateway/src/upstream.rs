@@ -77,7 +77,8 @@ impl Upstream {
                 )));
             }
         };
-        let endpoint = endpoint(address).map_err(Status::invalid_argument)?;
+        let endpoint =
+            endpoint(address).map_err(|error| Status::invalid_argument(error.to_string()))?;
         let connector = Connector::new(self.tls.clone());
         let connect = move || std::future::ready(endpoint.connect_with_connector_lazy(connector));
         let cell = self.channels.cell(address.to_owned(), Instant::now());

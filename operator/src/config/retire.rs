@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use jiff::Timestamp;
 use resource::{
     Document, DocumentKey, DocumentKind, RETIREMENT_GRACE_MS, RetiredDomain, domain_of_key, retire,
 };
 use rpc::client::{QueueClient, RemovedDomain};
 use tokio::time::{Instant, timeout};
+use util::clock::unix_ms;
 
 use super::compile::is_reservation;
 use super::push::StoredConfig;
@@ -65,7 +65,7 @@ pub async fn update_retired(
         let bodies = bodies(queue).await?;
         // Use the later of the two clocks, so that no queued message is newer than this time.
         let time = queue.admin().time_ms().await.unwrap_or_default();
-        let now_ms = time.max(now_ms());
+        let now_ms = time.max(unix_ms());
         for (text, key) in news {
             let Some(body) = bodies.get(text) else {
                 continue;
@@ -74,6 +74,7 @@ pub async fn update_retired(
             match retire(key.clone(), generation, body, now_ms) {
                 Ok(one) => drop(retired.all.insert(text.clone(), one)),
                 Err(error) => {
+                    let error = error.to_string();
                     tracing::warn!(error, "mail that waits for it follows its MX records");
                 }
             }
@@ -81,10 +82,6 @@ pub async fn update_retired(
     }
     retired.drop_unneeded(queue).await;
     Ok(retired.retained(known.documents.keys(), &declared))
-}
-
-fn now_ms() -> u64 {
-    u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default()
 }
 
 /// Returns the stored domains that are no longer declared.
@@ -117,7 +114,7 @@ impl Retirements {
 
     /// Asks the queue which retired domains are still needed, and drops the rest.
     async fn drop_unneeded(&mut self, queue: &QueueClient) {
-        let now_ms = now_ms();
+        let now_ms = unix_ms();
         let recently = self
             .last_check
             .is_some_and(|last_check| last_check.elapsed() < CHECK_INTERVAL);

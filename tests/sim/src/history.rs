@@ -30,7 +30,9 @@ impl History {
             None => {}
         }
         for event in &events {
-            self.ledger.apply(event)?;
+            self.ledger
+                .apply(event)
+                .map_err(|error| error.to_string())?;
         }
         for event in &events {
             let (message, number) = (event.message, event.item);

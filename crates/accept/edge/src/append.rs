@@ -15,7 +15,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use message::trace::{Protocol, Received};
@@ -26,6 +26,7 @@ use rpc::client::{APPEND_DEADLINE, AppendResult, QueueClient};
 use smtp::server::Commit;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use util::clock::unix_ms;
 
 pub use crate::append_core::CHUNK_BYTES_MAX;
 pub(crate) use crate::append_core::Outcome;
@@ -134,7 +135,7 @@ impl Appender {
         client: Client,
         bytes_max: u64,
     ) -> IncomingMessage {
-        let arrived_ms = unix_millis();
+        let arrived_ms = unix_ms();
         let tls = client.tls.as_ref();
         let tls = tls.map(|tls| format!("{} {}", tls.version, tls.cipher));
         let trace = Received {
@@ -392,7 +393,7 @@ impl IncomingMessage {
                 .runs
                 .join(random, view.shards(), Instant::now());
         }
-        let id = queue.new_message_id(unix_millis(), random);
+        let id = queue.new_message_id(unix_ms(), random);
         let shard = view.shard_of(id);
         let place = Placement { id, shard };
         self.outgoing.assign_id(place, &mut self.buffer);
@@ -412,10 +413,4 @@ impl IncomingMessage {
         facts.origin = Some(append_request::origin(origin, &self.client, header, node));
         facts
     }
-}
-
-pub(crate) fn unix_millis() -> u64 {
-    SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| since.as_millis() as u64)
 }

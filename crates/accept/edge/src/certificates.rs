@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use parking_lot::RwLock;
 use rustls::SignatureScheme;
@@ -208,7 +208,7 @@ impl Certificates {
         let former = self.set();
         let same = before.as_ref() == Some(&found);
         let readable = |dir: &PathBuf| {
-            CertificatePair::read(dir).map_or_else(|fault| !fault.is_io_error, |_| true)
+            CertificatePair::read(dir).map_or_else(|fault| !fault.is_io_error(), |_| true)
         };
         let again = recheck || former.unreadable_dirs.iter().any(readable);
         if same && !again && former.next_change.is_none_or(|until| now <= until) {
@@ -237,8 +237,8 @@ impl Certificates {
             let previous = former.pairs.get(name);
             let read = CertificatePair::read(&dir).map_err(|fault| {
                 set.unreadable_dirs
-                    .extend(fault.is_io_error.then(|| dir.clone()));
-                fault.text
+                    .extend(fault.is_io_error().then(|| dir.clone()));
+                fault.to_string()
             });
             let read = read.and_then(|pair| {
                 times.extend([pair.not_before, pair.not_after]);
@@ -360,9 +360,9 @@ fn expiry(name: &str) -> metrics::Gauge {
     metrics::gauge!("postroad_certificate_expiry_timestamp_seconds", "certificate" => name.to_owned())
 }
 
+/// Returns Unix seconds in the signed type of certificate validity times.
 fn unix_now() -> i64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    since.map_or(0, |since| since.as_secs() as i64)
+    util::clock::unix_seconds().cast_signed()
 }
 
 impl CertificateSet {

@@ -9,7 +9,7 @@ use message::Reply;
 use message::header::HeaderSummary;
 use verify::Verification;
 
-use crate::append::{IncomingMessage, unix_millis};
+use crate::append::IncomingMessage;
 use crate::forged;
 use crate::held::{BufferedContent, HEADER_BYTES_FREE};
 use crate::submitted::Header;
@@ -76,7 +76,7 @@ impl Inspection {
         let (block, body) = held.content.split_at(end);
         // Verify before removing any field, since a signature may cover it.
         if let Some(verification) = &mut self.plan.verification {
-            verification.header(block, unix_millis() / 1000);
+            verification.header(block, util::clock::unix_seconds());
             verification.body(body);
         }
         if self.plan.removes_forged

@@ -1,10 +1,11 @@
 //! Readiness of an edge node to receive connections.
 
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 use rpc::client::TopologyView;
 use tokio::sync::watch;
+use util::clock::unix_ms;
 
 use crate::node::Node;
 
@@ -110,13 +111,6 @@ fn evaluate_readiness(inputs: ReadinessInputs) -> Readiness {
         )),
         _ => Readiness::Ready,
     }
-}
-
-/// Returns the current Unix time in milliseconds.
-pub(crate) fn unix_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| since.as_millis() as u64)
 }
 
 #[cfg(test)]

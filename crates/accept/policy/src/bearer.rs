@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use message::Reply;
 use resource::{Account, Catalog};
-use sasl::token::{Requirements, ServiceAccount};
+use sasl::token::{Requirements, ServiceAccount, TokenError};
 
 use crate::{Refusal, Verdict};
 
@@ -26,7 +26,22 @@ pub fn is_token(password: &str) -> bool {
 /// 535 5.7.8.
 pub fn bearer(catalog: &Catalog, username: &str, token: &str, now: u64) -> Verdict<Arc<Account>> {
     let found = account_of(catalog, username, token, now);
-    found.map_err(|reason| Refusal::new(Reply::auth_failed(), reason))
+    found.map_err(|error| Refusal::new(Reply::auth_failed(), error.to_string()))
+}
+
+/// Why a token does not authenticate an account.
+#[derive(Debug, thiserror::Error)]
+enum BearerError {
+    #[error("this cluster does not take tokens")]
+    NoIssuer,
+    #[error("the token cannot be used: {0}")]
+    Token(#[from] TokenError),
+    #[error("the token is that of no ServiceAccount")]
+    NotServiceAccount,
+    #[error("no account is for the ServiceAccount {name} of {namespace}")]
+    NoAccount { namespace: String, name: String },
+    #[error("the token is that of {account}, and the username another account's")]
+    OtherUsername { account: String },
 }
 
 fn account_of(
@@ -34,29 +49,27 @@ fn account_of(
     username: &str,
     token: &str,
     now: u64,
-) -> Result<Arc<Account>, String> {
+) -> Result<Arc<Account>, BearerError> {
     let issuer = catalog.token_issuer();
-    let issuer = issuer.ok_or("this cluster does not take tokens")?;
+    let issuer = issuer.ok_or(BearerError::NoIssuer)?;
     let wanted = Requirements {
         issuer: &issuer.issuer,
         audience: AUDIENCE,
         now,
         lifetime_max: catalog.token_lifetime_max().as_secs(),
     };
-    let subject = sasl::token::verify(token, &issuer.keys, wanted);
-    let subject = subject.map_err(|fault| format!("the token cannot be used: {fault}"))?;
+    let subject = sasl::token::verify(token, &issuer.keys, wanted)?;
     let found = ServiceAccount::from_subject(&subject);
-    let found = found.ok_or("the token is that of no ServiceAccount")?;
+    let found = found.ok_or(BearerError::NotServiceAccount)?;
     let account = catalog.account_by_service_account(found.namespace, found.name);
-    let account = account.ok_or_else(|| {
-        let ServiceAccount { namespace, name } = found;
-        format!("no account is for the ServiceAccount {name} of {namespace}")
+    let account = account.ok_or_else(|| BearerError::NoAccount {
+        namespace: found.namespace.to_owned(),
+        name: found.name.to_owned(),
     })?;
     match catalog.account(username) {
-        Some(named) if named.name != account.name => Err(format!(
-            "the token is that of {}, and the username another account's",
-            account.name
-        )),
+        Some(named) if named.name != account.name => Err(BearerError::OtherUsername {
+            account: account.name.to_string(),
+        }),
         _ => Ok(account.clone()),
     }
 }

@@ -32,7 +32,7 @@ pub use fault::KeyError;
 pub use file::{FileError, read_certificates, read_limited, read_private_key, read_text};
 pub use hide::{redact_keys, redacted_path};
 pub use private::{KeyAlgorithm, PrivateKey, private_key, private_keys, private_pem};
-pub use role::Role;
+pub use role::{ParseRoleError, Role};
 pub use sealing::sealing_key;
 pub use stamp::FileStamp;
 

@@ -50,17 +50,22 @@ impl fmt::Display for Role {
     }
 }
 
-impl FromStr for Role {
-    type Err = String;
+/// A word that is not the name of a [`Role`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown role {input:?}; one of edge, queue, delivery, operator, admin, tenant")]
+pub struct ParseRoleError {
+    input: String,
+}
 
-    fn from_str(text: &str) -> Result<Role, String> {
+impl FromStr for Role {
+    type Err = ParseRoleError;
+
+    fn from_str(text: &str) -> Result<Role, ParseRoleError> {
         Role::ALL
             .into_iter()
             .find(|role| role.as_str() == text)
-            .ok_or_else(|| {
-                format!(
-                    "unknown role {text:?}; one of edge, queue, delivery, operator, admin, tenant"
-                )
+            .ok_or_else(|| ParseRoleError {
+                input: text.to_owned(),
             })
     }
 }

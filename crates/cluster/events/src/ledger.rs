@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use message::Ulid;
 
+use crate::error::UnmatchedEvent;
 use crate::event::{Event, Kind};
 
 /// Queue state rebuilt by replaying each message's events in order. Queue items are keyed by
@@ -19,7 +20,7 @@ pub struct Ledger {
 
 impl Ledger {
     /// Applies the next event. Fails if it is inconsistent with earlier events.
-    pub fn apply(&mut self, event: &Event) -> Result<(), String> {
+    pub fn apply(&mut self, event: &Event) -> Result<(), UnmatchedEvent> {
         let item = (event.message, event.item);
         let corrects = event.attempt().is_some_and(|attempt| attempt.corrects);
         let open = self.open.entry(item).or_default();
@@ -30,7 +31,11 @@ impl Ledger {
             (Kind::Accepted, _) => open.push(event.recipient.clone()),
             (Kind::LateBounce | Kind::Complained, _) => {}
             (Kind::Delivered | Kind::Relayed, _) if corrects => {}
-            (_, None) => return Err(format!("no queued recipient matches {event:?}")),
+            (_, None) => {
+                return Err(UnmatchedEvent {
+                    event: Box::new(event.clone()),
+                });
+            }
             (kind, Some(at)) if kind.is_final() => _ = open.remove(at),
             (Kind::Held, _) => _ = self.held.insert(item),
             (Kind::Released, _) => _ = self.held.remove(&item),

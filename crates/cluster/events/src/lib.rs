@@ -1,6 +1,9 @@
-//! Mail history events, with filters and aggregate reports over them. \n`queue::apply` derives
-//! events from committed log entries, so every replica has the same events with the same ids.
+//! Mail history events, with filters and aggregate reports over them.
+//!
+//! `queue::apply` derives events from committed log entries, so every replica has the same events
+//! with the same ids.
 
+mod error;
 mod event;
 mod filter;
 mod json;
@@ -12,6 +15,7 @@ mod report;
 mod schema;
 pub mod varint;
 
+pub use error::{ParseError, UnmatchedEvent};
 pub use event::{Acceptance, Attempt, Detail, Event, EventId, Feedback, Gap, Kind};
 pub use filter::{Filter, trim_angle_brackets};
 pub use ledger::Ledger;

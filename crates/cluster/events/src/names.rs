@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::error::ParseError;
 use crate::event::{EventId, Kind};
 
 impl fmt::Display for EventId {
@@ -12,9 +13,9 @@ impl fmt::Display for EventId {
 }
 
 impl FromStr for EventId {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         let parse = || {
             let mut parts = text.trim().splitn(3, '-');
             Some(EventId {
@@ -23,7 +24,7 @@ impl FromStr for EventId {
                 number: parts.next()?.parse().ok()?,
             })
         };
-        parse().ok_or_else(|| format!("{text:?} is not an event id; an id looks like 3-1207-0"))
+        parse().ok_or_else(|| ParseError::EventId(text.to_owned()))
     }
 }
 

@@ -11,6 +11,8 @@ mod table;
 use std::fmt;
 use std::str::FromStr;
 
+use crate::error::ParseError;
+
 pub use counts::{Counter, Counts, LatencyHistogram};
 pub use table::Table;
 
@@ -58,15 +60,14 @@ impl fmt::Display for Dimension {
 }
 
 impl FromStr for Dimension {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         let named = |dimension: &Self| dimension.as_str().eq_ignore_ascii_case(text.trim());
-        Self::ALL.into_iter().find(named).ok_or_else(|| {
-            format!(
-                "a report cannot be grouped by {text:?}; use domain, tenant, class, day or hour"
-            )
-        })
+        Self::ALL
+            .into_iter()
+            .find(named)
+            .ok_or_else(|| ParseError::Dimension(text.to_owned()))
     }
 }
 

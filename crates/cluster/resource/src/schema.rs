@@ -79,7 +79,8 @@ fn tidy(schema: &mut Value) {
     }
 }
 
-fn strip_nulls(value: &mut Value) {
+/// Removes the `null` fields of all objects within `value`.
+pub fn strip_nulls(value: &mut Value) {
     match value {
         Value::Object(map) => {
             map.retain(|_, value| !value.is_null());
@@ -164,13 +165,14 @@ pub(crate) fn address(_: &mut SchemaGenerator) -> Schema {
 /// suffixes and hashes within 63 characters.
 pub(crate) fn short_name_rule() -> Rule {
     Rule::new("self.metadata.name.matches('^[a-z]([-a-z0-9]{0,38}[a-z0-9])?$')").message(
-        "the name has at most 40 lower-case letters, digits and inner hyphens, and begins with a letter",
+        "the name has at most 40 lower-case letters, digits and inner hyphens, and begins with \
+         a letter",
     )
 }
 
-/// Validation rule that makes `clusterRef` immutable.
-pub(crate) fn cluster_ref_rule() -> Value {
-    json!({"rule": "self == oldSelf", "message": "clusterRef cannot be changed: make a new object"})
+/// Validation rule for names that must fit in a label value.
+pub(crate) fn label_name_rule() -> Rule {
+    Rule::new("self.metadata.name.size() <= 63").message("the name has at most 63 characters")
 }
 
 /// Validation rule that allows only private networks.
@@ -190,10 +192,7 @@ pub(crate) fn networks<const MAX: usize>(_: &mut SchemaGenerator) -> Schema {
         "type": "array",
         "maxItems": MAX,
         "items": {"type": "string", "maxLength": 49},
-        "x-kubernetes-validations": [{
-            "rule": "self.all(n, isCIDR(n) && cidr(n).prefixLength() > 0 && cidr(n) == cidr(n).masked())",
-            "message": "each network is CIDR with no bits behind its prefix, like 192.0.2.0/24 or 2001:db8::/32, and never /0"
-        }]
+        "x-kubernetes-validations": [crate::kind::rules::CANONICAL_NETWORKS]
     })
 }
 

@@ -77,10 +77,37 @@ pub struct Identity {
 /// Maximum length of a cluster or node name in bytes, the limit for a SPIFFE trust domain.
 pub const NAME_BYTES_MAX: usize = 255;
 
+/// Why an identity, or a name in one, is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IdentityError {
+    /// A name is empty, too long or has a forbidden character.
+    #[error("{what} {name:?}: use 1 to {NAME_BYTES_MAX} letters, digits, '.', '-' and '_'")]
+    Name {
+        /// The kind of name, such as "node name".
+        what: &'static str,
+        /// The invalid name.
+        name: String,
+    },
+    /// The URI does not consist of a cluster, a role and a name.
+    #[error("{0:?} is no identity; expected spiffe://<cluster>/<role>/<name>")]
+    Uri(String),
+    /// The URI names an unknown role.
+    #[error(transparent)]
+    Role(#[from] keys::ParseRoleError),
+    /// The URI contains an invalid name.
+    #[error("{uri:?}: {error}")]
+    NameInUri {
+        /// The whole URI.
+        uri: String,
+        /// What is wrong with the name.
+        error: Box<IdentityError>,
+    },
+}
+
 impl Identity {
     /// Validates the parts and builds an identity. The error names the invalid part and what is
     /// allowed.
-    pub fn new(cluster: &str, role: Role, name: &str) -> Result<Identity, String> {
+    pub fn new(cluster: &str, role: Role, name: &str) -> Result<Identity, IdentityError> {
         check_name("cluster name", cluster)?;
         check_name("node name", name)?;
         Ok(Identity {
@@ -96,15 +123,18 @@ impl Identity {
     }
 
     /// Parses a certificate's SPIFFE URI.
-    pub fn parse(uri: &str) -> Result<Identity, String> {
-        let wrong = || format!("{uri:?} is no identity; expected spiffe://<cluster>/<role>/<name>");
+    pub fn parse(uri: &str) -> Result<Identity, IdentityError> {
+        let wrong = || IdentityError::Uri(uri.to_owned());
         let mut parts = uri.strip_prefix("spiffe://").ok_or_else(wrong)?.split('/');
         let (Some(cluster), Some(role), Some(name), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
             return Err(wrong());
         };
-        Identity::new(cluster, role.parse()?, name).map_err(|e| format!("{uri:?}: {e}"))
+        Identity::new(cluster, role.parse()?, name).map_err(|error| IdentityError::NameInUri {
+            uri: uri.to_owned(),
+            error: Box::new(error),
+        })
     }
 }
 
@@ -116,12 +146,13 @@ impl fmt::Display for Identity {
 
 /// Validates a name. Allows the characters of a SPIFFE trust domain, plus uppercase letters for
 /// host names.
-pub(crate) fn check_name(what: &str, name: &str) -> Result<(), String> {
+pub(crate) fn check_name(what: &'static str, name: &str) -> Result<(), IdentityError> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(good) {
-        return Err(format!(
-            "{what} {name:?}: use 1 to {NAME_BYTES_MAX} letters, digits, '.', '-' and '_'"
-        ));
+        return Err(IdentityError::Name {
+            what,
+            name: name.to_owned(),
+        });
     }
     Ok(())
 }
@@ -156,7 +187,7 @@ fn check_scope<T>(request: &Request<T>, permission: Permission) -> Result<(), St
     let Some(tenant) = tenant_scope(request) else {
         return Ok(());
     };
-    check_name("tenant", &tenant).map_err(Status::invalid_argument)?;
+    check_name("tenant", &tenant).map_err(|error| Status::invalid_argument(error.to_string()))?;
     let named = request.metadata().get_all(TENANT_HEADER);
     let same = named
         .iter()
@@ -218,7 +249,7 @@ mod tests {
             "spiffe:///edge/x",
             "spiffe://a/edge/",
         ] {
-            let error = Identity::parse(uri).unwrap_err();
+            let error = Identity::parse(uri).unwrap_err().to_string();
             assert!(
                 error.contains("expected") || error.contains("role") || error.contains("use 1"),
                 "{error}"

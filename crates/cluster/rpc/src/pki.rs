@@ -16,7 +16,7 @@ use rcgen::{
 };
 use rustls_pki_types::CertificateDer;
 
-use crate::identity::{Identity, Role, check_name};
+use crate::identity::{Identity, IdentityError, Role, check_name};
 
 /// File name of the CA bundle, the only certificates a node trusts.
 pub const CA_CERTIFICATE: &str = "ca.crt";
@@ -57,8 +57,17 @@ pub enum PkiError {
     )]
     Exists(PathBuf),
     /// The name is not valid in an identity.
-    #[error("{0}")]
-    Name(String),
+    #[error(transparent)]
+    Name(#[from] IdentityError),
+    /// A queue node's name is not a node ID.
+    #[error(
+        "a queue node is named by its node id, 1 to {}; got {name:?}",
+        u32::MAX
+    )]
+    QueueName {
+        /// The invalid name.
+        name: String,
+    },
     /// The CA's files are invalid.
     #[error("{path}: {problem}; a CA is made with: postroad pki init --cluster NAME --out DIR")]
     BadCa {
@@ -70,6 +79,20 @@ pub enum PkiError {
     /// Certificate generation failed. No input should cause this.
     #[error("cannot make the certificate: {0}")]
     Make(#[from] rcgen::Error),
+}
+
+/// Why a CA certificate yields no cluster name.
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterNameError {
+    /// The text holds no certificate.
+    #[error(transparent)]
+    Pem(#[from] KeyError),
+    /// The certificate cannot be parsed.
+    #[error("cannot be read ({0})")]
+    Unreadable(webpki::Error),
+    /// The certificate has no cluster URI.
+    #[error("names no cluster (no URI spiffe://<cluster>)")]
+    Missing,
 }
 
 /// A certificate and its key, in PEM.
@@ -84,7 +107,7 @@ pub struct CertificateAndKey {
 /// Makes a CA for the cluster: `ca.crt` and `ca.key` (mode 0600) in `dir`.
 pub fn init(cluster: &str, dir: &Path) -> Result<(), PkiError> {
     let (cert_path, key_path) = (dir.join(CA_CERTIFICATE), dir.join(CA_KEY));
-    check_name("cluster name", cluster).map_err(PkiError::Name)?;
+    check_name("cluster name", cluster)?;
     refuse_existing(&[&cert_path, &key_path])?;
     let ca = make_ca(cluster, SystemTime::now(), CA_VALIDITY)?;
     create_dir(dir)?;
@@ -98,7 +121,7 @@ pub fn make_ca(
     now: SystemTime,
     validity: Duration,
 ) -> Result<CertificateAndKey, PkiError> {
-    check_name("cluster name", cluster).map_err(PkiError::Name)?;
+    check_name("cluster name", cluster)?;
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -147,7 +170,7 @@ pub(crate) fn issue_until(
 ) -> Result<Identity, PkiError> {
     let (ca_path, ca_key_path) = (ca_dir.join(CA_CERTIFICATE), ca_dir.join(CA_KEY));
     let certificate = read(&ca_path)?;
-    cluster_of(&certificate).map_err(|problem| bad_ca(&ca_path, problem))?;
+    cluster_of(&certificate).map_err(|error| bad_ca(&ca_path, error.to_string()))?;
     let ca = CertificateAndKey {
         certificate,
         key: read(&ca_key_path)?,
@@ -194,13 +217,13 @@ fn make_leaf_in(
     validity: Duration,
 ) -> Result<(Identity, CertificateAndKey), PkiError> {
     let (ca_path, ca_key_path) = (ca_dir.join(CA_CERTIFICATE), ca_dir.join(CA_KEY));
-    let cluster = cluster_of(&ca.certificate).map_err(|problem| bad_ca(&ca_path, problem))?;
-    let identity = Identity::new(&cluster, role, name).map_err(PkiError::Name)?;
+    let cluster =
+        cluster_of(&ca.certificate).map_err(|error| bad_ca(&ca_path, error.to_string()))?;
+    let identity = Identity::new(&cluster, role, name)?;
     if role == Role::Queue && !name.parse::<u32>().is_ok_and(|node| node > 0) {
-        return Err(PkiError::Name(format!(
-            "a queue node is named by its node id, 1 to {}; got {name:?}",
-            u32::MAX
-        )));
+        return Err(PkiError::QueueName {
+            name: name.to_owned(),
+        });
     }
     let ca_key = keys::private_key(ca.key.as_bytes())
         .map_err(|fault| bad_ca(&ca_key_path, fault.to_string()))?;
@@ -243,17 +266,16 @@ fn cluster_uri(cluster: &str) -> String {
 }
 
 /// The cluster's name from [`CLUSTER_LINE`], or else from the CA's own URI.
-pub fn cluster_of(ca_pem: &str) -> Result<String, String> {
-    let der = first_certificate(ca_pem).map_err(|fault| fault.to_string())?;
+pub fn cluster_of(ca_pem: &str) -> Result<String, ClusterNameError> {
+    let der = first_certificate(ca_pem)?;
     if let Some(rest) = ca_pem.strip_prefix(CLUSTER_LINE) {
         return Ok(rest.lines().next().unwrap_or_default().trim().to_owned());
     }
-    let cert =
-        webpki::EndEntityCert::try_from(&der).map_err(|e| format!("cannot be read ({e})"))?;
+    let cert = webpki::EndEntityCert::try_from(&der).map_err(ClusterNameError::Unreadable)?;
     cert.valid_uri_names()
         .find_map(|uri| uri.strip_prefix("spiffe://").map(str::to_owned))
         .filter(|cluster| !cluster.contains('/'))
-        .ok_or_else(|| "names no cluster (no URI spiffe://<cluster>)".to_owned())
+        .ok_or(ClusterNameError::Missing)
 }
 
 fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, KeyError> {

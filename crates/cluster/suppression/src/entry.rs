@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use events::EventId;
 use jiff::Timestamp;
-use message::Mailbox;
+use message::{AddressError, Mailbox};
 use prost::Message;
 use proto::v1;
 use unicode_normalization::UnicodeNormalization;
@@ -200,12 +200,28 @@ pub fn automatic_address(recipient: &str) -> Option<String> {
     (!address.starts_with(ANY_LOCAL_PART)).then_some(address)
 }
 
+/// An address or tenant that an entry cannot have.
+#[derive(Debug, thiserror::Error)]
+pub enum EntryError {
+    /// The text is not exactly one valid address.
+    #[error("{text:?} is not a mail address: {error}")]
+    Address {
+        /// The input, cleaned by [`clean_text`].
+        text: String,
+        /// Why it cannot be parsed.
+        error: AddressError,
+    },
+    /// The text is not a valid tenant name.
+    #[error("{0:?} is not a tenant; give the namespace of the RelayDomain that sends the mail")]
+    Tenant(String),
+}
+
 /// Returns the canonical form of an address: lowercase, NFC, with the domain in A-labels. Accepts
 /// `Name <address>` and `mailto:`.
 ///
 /// # Errors
 /// Fails if the text is not exactly one valid address.
-pub fn normalize_address(text: &str) -> Result<String, String> {
+pub fn normalize_address(text: &str) -> Result<String, EntryError> {
     let text = text.trim_matches(|c: char| {
         c.is_whitespace() || matches!(c, '\u{200b}'..='\u{200f}' | '\u{feff}')
     });
@@ -215,8 +231,10 @@ pub fn normalize_address(text: &str) -> Result<String, String> {
         _ => text,
     };
     let bare = bare.strip_prefix("mailto:").unwrap_or(bare);
-    let mailbox = Mailbox::parse(bare, true)
-        .map_err(|error| format!("{:?} is not a mail address: {error}", clean_text(text)))?;
+    let mailbox = Mailbox::parse(bare, true).map_err(|error| EntryError::Address {
+        text: clean_text(text),
+        error,
+    })?;
     let address = mailbox.to_string().to_lowercase();
     Ok(if address.is_ascii() {
         address
@@ -229,14 +247,11 @@ pub fn normalize_address(text: &str) -> Result<String, String> {
 ///
 /// # Errors
 /// Fails if the text is not a valid tenant name.
-pub fn normalize_tenant(text: &str) -> Result<String, String> {
+pub fn normalize_tenant(text: &str) -> Result<String, EntryError> {
     let name = text.trim();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     if name.is_empty() || name.len() > TENANT_BYTES_MAX || !name.chars().all(is_allowed) {
-        return Err(format!(
-            "{:?} is not a tenant; give the namespace of the RelayDomain that sends the mail",
-            clean_text(name)
-        ));
+        return Err(EntryError::Tenant(clean_text(name)));
     }
     Ok(name.to_ascii_lowercase())
 }

@@ -17,8 +17,8 @@ mod table;
 
 pub use checker::{Checker, Lookup, ScreenedKeys, Status};
 pub use entry::{
-    Cause, DAY_MS, Entry, RULE_ACTOR, TEXT_BYTES_MAX, automatic_address, clean_text, format_time,
-    normalize_address, normalize_tenant,
+    Cause, DAY_MS, Entry, EntryError, RULE_ACTOR, TEXT_BYTES_MAX, automatic_address, clean_text,
+    format_time, normalize_address, normalize_tenant,
 };
 pub use rule::rule_covers;
 pub use table::{Table, record_feedback};

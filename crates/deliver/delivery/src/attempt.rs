@@ -8,7 +8,7 @@ use std::sync::Arc;
 use lease::ItemId;
 use lease::transaction::{is_local_rejection, is_retryable_on_next_host};
 use message::code::report;
-use message::{Envelope, Mailbox, Reply, ReversePath};
+use message::{AddressError, Envelope, Mailbox, Reply, ReversePath};
 use proto::v1;
 use smtp::client::{Failure, FailureScope, Outcome, RecipientOutcome, Stage, Transaction, Verdict};
 
@@ -47,6 +47,22 @@ pub(crate) struct DeliveryItem {
     pub(crate) null_sender_refused_by: Option<String>,
     /// The message's DKIM signature, shared with its other items.
     pub(crate) signature: Arc<Signature>,
+}
+
+/// Why an item from the queue cannot become an SMTP transaction.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandoutError {
+    #[error("the queue handed out an item without its message")]
+    NoMessage,
+    #[error("the queue handed out an item without recipients")]
+    NoRecipients,
+    #[error("the return path {path:?} is not valid: {error}")]
+    ReturnPath { path: String, error: AddressError },
+    #[error("the recipient {address:?} is not valid: {error}")]
+    Recipient {
+        address: String,
+        error: AddressError,
+    },
 }
 
 impl DeliveryItem {
@@ -115,18 +131,18 @@ impl DeliveryItem {
         &open[..max.map_or(open.len(), |max| open.len().min(max as usize))]
     }
 
-    /// Builds the next SMTP transaction. The error describes an invalid handout.
-    pub(crate) fn transaction(&self, hop: &Hop) -> Result<Transaction, String> {
+    /// Builds the next SMTP transaction.
+    pub(crate) fn transaction(&self, hop: &Hop) -> Result<Transaction, HandoutError> {
         let message = self
             .handout
             .message
             .as_ref()
-            .ok_or("the queue handed out an item without its message")?;
+            .ok_or(HandoutError::NoMessage)?;
         let return_path = ReversePath::parse(&message.return_path, true).map_err(|error| {
-            format!(
-                "the return path {:?} is not valid: {error}",
-                message.return_path
-            )
+            HandoutError::ReturnPath {
+                path: message.return_path.to_string(),
+                error,
+            }
         })?;
         let mut envelope = Envelope::new(return_path);
         for (number, recipient) in self.batch(hop).iter().enumerate() {
@@ -134,15 +150,15 @@ impl DeliveryItem {
                 envelope.recipient_dsn.insert(number, dsn.into());
             }
             let mailbox = Mailbox::parse(&recipient.address, true).map_err(|error| {
-                format!(
-                    "the recipient {:?} is not valid: {error}",
-                    recipient.address
-                )
+                HandoutError::Recipient {
+                    address: recipient.address.to_string(),
+                    error,
+                }
             })?;
             envelope.recipients.push(mailbox);
         }
         if envelope.recipients.is_empty() {
-            return Err("the queue handed out an item without recipients".into());
+            return Err(HandoutError::NoRecipients);
         }
         envelope.dsn = message.dsn.as_ref().map(Into::into).unwrap_or_default();
         envelope.eight_bit = message.eight_bit;

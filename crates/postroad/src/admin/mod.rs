@@ -132,13 +132,6 @@ pub fn actor() -> String {
     std::env::var("USER").unwrap_or_else(|_| "admin".into())
 }
 
-/// Returns the local time in milliseconds since the Unix epoch.
-pub fn now_ms() -> u64 {
-    std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |since| since.as_millis() as u64)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,11 +3,12 @@
 use proto::v1::{ManualPause, PauseRequest, PauseResponse};
 use rpc::QueueClient;
 use serde_json::{Value, json};
+use util::clock::unix_ms;
 
 use super::history::text::{or_fallback, time_ahead};
 use super::names::{self, Selection};
 use super::table::{plain, table};
-use super::{actor, connect, now_ms, print_json};
+use super::{actor, connect, print_json};
 use crate::failure::Failure;
 use crate::settings::Output;
 use crate::settings::pacing::{Pause, Resume, Selector};
@@ -45,8 +46,8 @@ pub async fn pause(settings: Pause) -> Result<(), Failure> {
     names::warn(&client, selection).await;
     match (settings.output, chosen) {
         (Output::Json, _) => print_json(&to_json(&answer)),
-        (Output::Table, None) => print!("{}", list(&answer.pauses, now_ms())),
-        (Output::Table, Some(pause)) => print!("{}", describe_pause(&pause, &answer, now_ms())),
+        (Output::Table, None) => print!("{}", list(&answer.pauses, unix_ms())),
+        (Output::Table, Some(pause)) => print!("{}", describe_pause(&pause, &answer, unix_ms())),
     }
     Ok(())
 }
@@ -69,7 +70,7 @@ pub async fn resume(settings: Resume) -> Result<(), Failure> {
     let answer = request_pause(&connect(&settings.connection)?, request).await?;
     match settings.output {
         Output::Json => print_json(&to_json(&answer)),
-        Output::Table => print!("{}", describe_resume(&pause, &answer, now_ms())),
+        Output::Table => print!("{}", describe_resume(&pause, &answer, unix_ms())),
     }
     Ok(())
 }

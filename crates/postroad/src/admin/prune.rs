@@ -6,7 +6,7 @@
 //! change; the rest by the next `apply --prune`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use proto::v1::ConfigDocument;
@@ -15,6 +15,7 @@ use resource::{
 };
 use rpc::QueueClient;
 use rpc::client::{PutChange, RemovedDomain};
+use util::clock::unix_ms;
 
 use super::config::{failure, to_wire};
 use crate::failure::Failure;
@@ -141,7 +142,7 @@ async fn find_removed(
     let mut retired = Vec::new();
     if !domains.is_empty() {
         let bodies = bodies(client).await?;
-        let now_ms = client.admin().time_ms().await?.max(now_ms());
+        let now_ms = client.admin().time_ms().await?.max(unix_ms());
         for (key, generation) in domains {
             // An undecodable domain has no route to preserve.
             let body = bodies.get(&key.to_string());
@@ -150,11 +151,6 @@ async fn find_removed(
     }
     let keys = gone.into_iter().map(|one| one.key.clone()).collect();
     Ok(RemovedDocuments { keys, retired })
-}
-
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_millis() as u64)
 }
 
 /// Fetches the document bodies, which the queue's listing omits.

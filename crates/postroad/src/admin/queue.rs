@@ -4,10 +4,11 @@ use proto::ulid_bytes;
 use proto::v1::{AdminAction, DestinationSummary, ItemFilter, ItemSummary};
 use rpc::QueueClient;
 use serde_json::{Value, json};
+use util::clock::unix_ms;
 
 use super::names::{self, Selection};
 use super::table::{plain, table};
-use super::{connect, item, now_ms, print_json};
+use super::{connect, item, print_json};
 use crate::failure::Failure;
 use crate::settings::{self, Filter, MessageSelector, Output, QueueCommand};
 
@@ -89,7 +90,7 @@ async fn list(settings: settings::List) -> Result<(), Failure> {
         print_json(&json!({ "items": items, "more": more }));
         return Ok(());
     }
-    let now = now_ms();
+    let now = unix_ms();
     let rows: Vec<Vec<String>> = items.iter().map(|item| item::row(item, now)).collect();
     if rows.is_empty() {
         eprintln!("no item matches");

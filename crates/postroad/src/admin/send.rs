@@ -14,9 +14,10 @@ use sasl::client::Credentials;
 use smtp::client::{
     self, Answer, Config, Outcome, Output, Question, Session, Stage, Transaction, Verdict,
 };
+use util::clock::unix_ms;
 
 use super::table::plain;
-use super::{now_ms, password, reach};
+use super::{password, reach};
 use crate::failure::Failure;
 use crate::input::{self, ReadError};
 use crate::{role, settings};
@@ -157,7 +158,7 @@ fn mailbox(text: &str) -> Result<Mailbox, Failure> {
 }
 
 fn default_message(settings: &settings::Send, host: &message::Domain) -> Vec<u8> {
-    let now = now_ms();
+    let now = unix_ms();
     let from = match settings.from.as_str() {
         "" | "<>" => format!("postmaster@{host}"),
         from => from.trim_matches(['<', '>']).to_owned(),

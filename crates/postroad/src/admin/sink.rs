@@ -10,13 +10,14 @@ use futures::future::{join_all, try_join_all};
 use rpc::QueueClient;
 use serde_json::{Value, json};
 use tokio::time::sleep;
+use util::clock::unix_ms;
 use webhook::stored::{
     Action, Answer, CURSOR_PREFIX, Cursor, DeadLetter, REQUEST_PREFIX, Request, Shard,
     StoredRecord, delete, put,
 };
 
 use super::table::{from_now, plain, table, truncate_text};
-use super::{connect, now_ms, print_json};
+use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{Connection, DeadLetters, Output, SinkCommand, SinkName};
 
@@ -48,7 +49,7 @@ pub async fn run(command: SinkCommand) -> Result<(), Failure> {
             Ok(())
         }
         SinkCommand::Replay { sink, since } => {
-            let now = now_ms();
+            let now = unix_ms();
             let since_ms = since.at_ms(now);
             if since_ms > now {
                 return Err(Failure::usage(
@@ -122,7 +123,7 @@ pub async fn send_request(shard: &Shard, sink: &str, action: Action) -> Result<A
         answer: None,
     };
     shard
-        .write(put(&key, &request, now_ms() + REQUEST_LIFE_MS))
+        .write(put(&key, &request, unix_ms() + REQUEST_LIFE_MS))
         .await?;
     let (began, mut answer) = (Instant::now(), None);
     while answer.is_none() && began.elapsed() < RESPONSE_TIMEOUT {
@@ -210,7 +211,7 @@ async fn dead_letters(settings: DeadLetters) -> Result<(), Failure> {
             event.kind.to_string(),
             event.message.to_string(),
             plain(&event.recipient),
-            from_now(letter.time_ms, now_ms()),
+            from_now(letter.time_ms, unix_ms()),
             truncate_text(&plain(&letter.response), RESPONSE_CHARS_MAX),
         ]);
     }

@@ -6,11 +6,12 @@ use suppression::{
     Cause, DAY_MS, Entry, TEXT_BYTES_MAX, Table, clean_text, file, format_time, normalize_address,
     normalize_tenant,
 };
+use util::clock::unix_ms;
 
 use super::progress::Progress;
 use super::suppress_check::{ClusterConfigStatus, names, warn_of_patterns};
 use super::table::{plain, table, truncate_text};
-use super::{connect, now_ms, print_json, suppress_file};
+use super::{connect, print_json, suppress_file};
 use crate::failure::Failure;
 use crate::settings::Output;
 use crate::settings::suppress::{
@@ -96,7 +97,7 @@ async fn add(flags: Add) -> Result<(), Failure> {
             note.len()
         )));
     }
-    let now = now_ms();
+    let now = unix_ms();
     let common = Entry {
         tenant: tenant_of(&flags.target)?,
         cause: cause_of(flags.cause),
@@ -178,7 +179,7 @@ async fn import(flags: Import) -> Result<(), Failure> {
         &tenant_of(&flags.target)?,
         flags.cause.map(cause_of),
     )?;
-    let (total, invalid, now) = (found.entries.len(), found.invalid.len(), now_ms());
+    let (total, invalid, now) = (found.entries.len(), found.invalid.len(), unix_ms());
     let mut entries = found.entries;
     entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
     let expired = total - entries.len();
@@ -221,7 +222,7 @@ async fn merge_with_progress(
     entries: &mut [Entry],
     mut progress: Progress,
 ) -> Result<usize, Failure> {
-    let (actor, now) = (actor(), now_ms());
+    let (actor, now) = (actor(), unix_ms());
     for entry in entries.iter_mut() {
         entry.created_ms.get_or_insert(now);
         if entry.actor.is_empty() {
@@ -277,7 +278,8 @@ fn tenant_of(target: &Target) -> Result<String, Failure> {
     };
     let name = target.tenant.clone().or_else(super::kubectl::as_tenant);
     let name = name.or_else(of_certificate);
-    normalize_tenant(name.as_deref().unwrap_or("default")).map_err(Failure::Usage)
+    normalize_tenant(name.as_deref().unwrap_or("default"))
+        .map_err(|error| Failure::Usage(error.to_string()))
 }
 
 fn normalize_all(addresses: &[String]) -> Result<Vec<String>, Failure> {

@@ -37,7 +37,7 @@ pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::
         }),
         encoding: flags.encoding.as_deref(),
     };
-    let found = file::import(&bytes, options).map_err(fail)?;
+    let found = file::import(&bytes, options).map_err(|error| fail(error.to_string()))?;
     let shown = if flags.skip_invalid {
         usize::MAX
     } else {

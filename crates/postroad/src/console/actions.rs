@@ -11,6 +11,7 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use proto::v1::{AdminAction, ItemRef, ItemSummary};
+use util::clock::unix_ms;
 use web::{Page, Params, Tone};
 
 use super::Console;
@@ -115,7 +116,7 @@ async fn confirmation(
                 a.button href=(back) { "Cancel" }
             }
             h2 { "Oldest of these items" }
-            (items::table("Selected items", preview, page::now_ms()))
+            (items::table("Selected items", preview, unix_ms()))
         }
         @if let Some(next) = &found.next {
             @let after = items::name(next);

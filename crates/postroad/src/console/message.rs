@@ -9,6 +9,7 @@ use maud::{Markup, html};
 use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse};
 use rpc::client::HISTORY_EVENTS_MAX;
+use util::clock::unix_ms;
 use web::{Page, Params, Tone};
 
 use super::page::{self, capitalized, status_badge};
@@ -62,7 +63,7 @@ pub async fn timeline(console: &Console, id: &str) -> Markup {
         return unknown();
     };
     match fetch(console, named.message).await {
-        Ok(trace) => steps(&trace, page::now_ms()),
+        Ok(trace) => steps(&trace, unix_ms()),
         Err(failure) => page::problem(&failure),
     }
 }
@@ -90,7 +91,7 @@ pub(super) async fn show(
     if !trace.shown.items.is_empty() || !trace.timeline.is_complete() {
         frame = frame.live(REFRESH_SECONDS);
     }
-    let now = page::now_ms();
+    let now = unix_ms();
     let content = html! {
         div id="message" data-live {
             (facts(&id, &trace, now))

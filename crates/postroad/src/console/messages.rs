@@ -10,6 +10,7 @@ use events::{Event, Filter, Kind};
 use futures::future::try_join_all;
 use maud::{Markup, html};
 use rpc::client::HISTORY_EVENTS_MAX;
+use util::clock::unix_ms;
 use web::{Page, Params, Tone};
 
 use super::flags::Flags;
@@ -214,7 +215,7 @@ fn form(params: &Params, is_filtered: bool) -> Markup {
 }
 
 fn results(found: &EventPage, params: &Params, is_filtered: bool) -> Markup {
-    let now = page::now_ms();
+    let now = unix_ms();
     let before = |cursor: &str| page::link("/messages", params, &FIELDS, &[("before", cursor)]);
     let rows = html! {
         @for event in &found.events {

@@ -12,6 +12,7 @@ use futures::future::join5;
 use maud::{Markup, html};
 use proto::v1::{ItemFilter, ItemSummary};
 use rpc::client::{Summary, SummaryCompleteness};
+use util::clock::unix_ms;
 use web::{Bar, Page, Series, Tone};
 
 use super::page::{self, capitalized, count};
@@ -54,7 +55,7 @@ pub(super) async fn show(
     headers: HeaderMap,
 ) -> Response {
     let may_reuse = refresh::is_automatic(&headers);
-    let now = page::now_ms();
+    let now = unix_ms();
     let since_ms = (now / HOUR_MS).saturating_sub(HOURS - 1) * HOUR_MS;
     let query = ReportQuery {
         by: vec![Dimension::Hour],

@@ -100,10 +100,6 @@ async fn within<T, E: Into<Failure>>(
     }
 }
 
-pub(super) fn now_ms() -> u64 {
-    crate::admin::now_ms()
-}
-
 /// Renders CLI text, turning backtick-quoted spans into code elements.
 pub(super) fn prose(text: &str) -> Markup {
     if !text.matches('`').count().is_multiple_of(2) {

@@ -11,6 +11,7 @@ use futures::future::{join, join_all, join3, try_join_all};
 use maud::{Markup, html};
 use proto::v1::{DestinationSummary, ItemFilter, ItemSummary};
 use rpc::client::{Summary, SummaryCompleteness};
+use util::clock::unix_ms;
 use web::{Page, Params, number};
 
 use super::actions::{self, FILTERS};
@@ -50,7 +51,7 @@ pub(super) async fn show(State(console): State<Console>, uri: Uri) -> Response {
         (Err(failure), Err(_)) => return page::respond_below(&console, frame, head, Err(failure)),
         both => both,
     };
-    let now = page::now_ms();
+    let now = unix_ms();
     let content = html! {
         (destinations.unwrap_or_else(|failure| page::problem(&failure)))
         @match &paused {
@@ -206,7 +207,7 @@ async fn destination_row(
         .find(|item| item.destination == one.destination);
     // Tenants may not query the delivery nodes, but the items still have their own reasons.
     let cause = page::read(why::cause(&console.client, &one.destination, oldest)).await;
-    row(one, oldest, cause.ok(), page::now_ms())
+    row(one, oldest, cause.ok(), unix_ms())
 }
 
 fn row(

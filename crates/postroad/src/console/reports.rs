@@ -93,9 +93,9 @@ fn query_of(params: &Params) -> Result<ReportQuery, Failure> {
     let domain = params.get("domain");
     let domain = domain.map(|text| resource::parse_domain(text.trim_start_matches('@')));
     Ok(ReportQuery {
-        by: vec![by.map_err(Failure::Usage)?],
+        by: vec![by.map_err(|error| Failure::Usage(error.to_string()))?],
         tenant: params.get("tenant").map(str::to_owned),
-        domain: domain.transpose().map_err(Failure::Usage)?,
+        domain: domain.transpose().map_err(Failure::usage)?,
         class: params.get("class").map(str::to_owned),
         since_ms,
         until_ms,

@@ -9,10 +9,11 @@ use axum::response::Response;
 use axum::routing::{get, post};
 use maud::{Markup, html};
 use suppression::{Cause, Entry, Table, normalize_address, normalize_tenant};
+use util::clock::unix_ms;
 use web::{Page, Params, Tone};
 
 use super::Console;
-use super::page::{now_ms, read, respond, shell_quote};
+use super::page::{read, respond, shell_quote};
 use super::reports::paging::PAGE_ROWS;
 use crate::admin::suppress::own_tenant;
 use crate::failure::Failure;
@@ -50,7 +51,9 @@ impl Search {
         }
         let tenant = own.or(params.get("tenant")).map(normalize_tenant);
         Ok(Search {
-            tenant: tenant.transpose().map_err(Failure::Usage)?,
+            tenant: tenant
+                .transpose()
+                .map_err(|error| Failure::Usage(error.to_string()))?,
             cause: change::cause_of(params)?,
             address: normalize_address(&text).ok(),
             text,
@@ -213,7 +216,7 @@ fn nothing_found(search: &Search, is_continued: bool, has_more: bool) -> Markup 
 }
 
 fn entry_table(entries: &[Entry]) -> Markup {
-    let now = now_ms();
+    let now = unix_ms();
     let rows = html! { @for entry in entries { (row(entry, now)) } };
     let headings = [
         "Address", "Tenant", "Cause", "Source", "Added", "Expires", "Action",

@@ -53,7 +53,7 @@ pub async fn run(path: &Path, args: &Args) -> Result<(), Failure> {
     } else {
         Resolver::with_name_servers(&args.resolver).map_err(Failure::failed)?
     };
-    let now = u64::try_from(jiff::Timestamp::now().as_second()).unwrap_or(0);
+    let now = util::clock::unix_seconds();
     let verified = checks::verify_signatures(&message, resolver, now).await;
     let findings = checks::examine(&message).into_iter();
     let mut rows: Vec<Row> = findings.chain(verified.decided).map(Row::new).collect();

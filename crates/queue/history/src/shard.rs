@@ -2,9 +2,9 @@
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use events::{Detail, Event, EventId, Kind};
+use util::clock::unix_ms;
 
 use crate::format::export::Floor;
 use crate::format::run::Run;
@@ -13,12 +13,6 @@ use crate::format::span::Span;
 
 /// Maximum gap causes remembered per shard. They are held only in memory, and are also logged.
 const CAUSES_MAX: usize = 64;
-
-pub fn now_ms() -> u64 {
-    SystemTime::UNIX_EPOCH
-        .elapsed()
-        .map_or(0, |time| time.as_millis() as u64)
-}
 
 /// The event history of one shard. Queries use an immutable copy.
 #[derive(Clone, Default)]
@@ -159,7 +153,7 @@ impl Shard {
                     first: covered + 1,
                     last,
                     since_ms,
-                    until_ms: now_ms().max(since_ms),
+                    until_ms: unix_ms().max(since_ms),
                     cause,
                 });
             }

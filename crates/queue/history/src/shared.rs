@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::format::rollup::{DAY_MS, HOUR_MS};
 use crate::inbox::Inbox;
-use crate::shard::{Shard, now_ms};
+use crate::shard::Shard;
 use crate::types::{Retention, Statistics};
 
 type Listener = Box<dyn Fn(u32) + Send>;
@@ -51,7 +51,10 @@ impl Shared {
     /// their segment exists.
     pub fn cutoff_ms(&self) -> u64 {
         let kept_ms = u64::from(self.retention.lock().days) * DAY_MS;
-        let time_ms = self.retention_time_ms.lock().unwrap_or_else(now_ms);
+        let time_ms = self
+            .retention_time_ms
+            .lock()
+            .unwrap_or_else(util::clock::unix_ms);
         time_ms.saturating_sub(kept_ms) / HOUR_MS * HOUR_MS
     }
 

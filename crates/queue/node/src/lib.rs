@@ -20,7 +20,6 @@
 //! * [`identity`]: whose disk this is, and first start. [`salvage`]: what can be read of a node that does not start.
 
 mod allocation;
-mod clock;
 pub mod config;
 mod config_broadcaster;
 mod describe;

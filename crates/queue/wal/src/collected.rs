@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::batch::Batch;
 use super::error::is_unreadable;
@@ -137,11 +136,10 @@ impl CollectedWriter {
         };
         self.batch.begin(open.id, open.tail, self.next_batch);
         if open.tail == 0 {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH);
             self.batch.lead(&SegmentHeader {
                 segment: open.id,
                 generation,
-                created_ms: now.unwrap_or_default().as_millis() as u64,
+                created_ms: util::clock::unix_ms(),
                 cluster: self.config.cluster_id,
                 incarnation: self.config.incarnation,
                 capacity: self.segments.0.capacity,

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::batch::GroupState;
 use super::planted::{Mutation, planted};
@@ -148,13 +147,10 @@ impl LogWriter {
         };
         self.batch.begin(active.id, active.tail, self.next_batch);
         if active.fresh {
-            let now = SystemTime::now()
-                .duration_since(UNIX_EPOCH)
-                .unwrap_or_default();
             self.batch.lead(&SegmentHeader {
                 segment: active.id,
                 generation: 0,
-                created_ms: now.as_millis() as u64,
+                created_ms: util::clock::unix_ms(),
                 cluster: self.config.cluster_id,
                 incarnation: self.config.incarnation,
                 capacity: self.segments.0.capacity,

@@ -9,12 +9,13 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use maud::{Markup, html};
+use util::clock::unix_ms;
 use web::{Page, Params, Tone};
 
 use crate::App;
 use crate::error::Error;
 use crate::search::Query;
-use crate::store::{Entry, now_ms};
+use crate::store::Entry;
 
 const PAGE_ROWS: usize = 50;
 /// Characters of a message's text in its row: about one line.
@@ -86,7 +87,7 @@ fn results(app: &App, found: &[Entry], search: &str, before: Option<&str>) -> Ma
         "/inbox/delete",
         &[("q", search), ("until", newest.summary.id.as_str())],
     );
-    let now = now_ms();
+    let now = unix_ms();
     let rows = html! { @for entry in shown { (row(entry, search, now)) } };
     html! {
         div.toolbar {

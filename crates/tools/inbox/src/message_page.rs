@@ -9,12 +9,13 @@ use axum::response::Response;
 use axum::routing::get;
 use checks::Level;
 use maud::{Markup, html};
+use util::clock::unix_ms;
 use web::{Page, Params, Tone};
 
 use crate::error::Error;
 use crate::list_page::delete_button;
 use crate::message::{Message, join};
-use crate::store::{LoadedMessage, now_ms};
+use crate::store::LoadedMessage;
 use crate::summary::Summary;
 use crate::{App, content};
 
@@ -137,7 +138,7 @@ fn facts(summary: &Summary, message: &Message) -> Markup {
             @for (name, value) in rows { @if !value.is_empty() { dt { (name) } dd { (value) } } }
             dt { "Envelope" }
             dd { "<" (envelope.sender) "> to " (envelope.recipients.join(", ")) }
-            dt { "Received" } dd { (web::time(summary.created_ms, now_ms())) }
+            dt { "Received" } dd { (web::time(summary.created_ms, unix_ms())) }
             dt { "Size" } dd { (size(summary.bytes)) }
         }
     }

@@ -8,10 +8,11 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use util::clock::unix_ms;
 
 use crate::error::Error;
 use crate::message::Message;
@@ -215,7 +216,7 @@ impl Store {
 
     fn add(&self, mut summary: Summary, content: &[u8]) -> io::Result<Summary> {
         let mut last_id = self.last_id.lock();
-        summary.created_ms = now_ms();
+        summary.created_ms = unix_ms();
         // Ids follow the clock, so that they also grow across a restart with an empty inbox.
         *last_id = last_id.saturating_add(1).max(summary.created_ms << 16);
         summary.id = format!("{:016x}", *last_id);
@@ -295,12 +296,6 @@ pub(crate) fn parse_id(id: &str) -> Option<u64> {
     u64::from_str_radix(id, 16)
         .ok()
         .filter(|number| format!("{number:016x}") == id)
-}
-
-pub(crate) fn now_ms() -> u64 {
-    SystemTime::UNIX_EPOCH
-        .elapsed()
-        .map_or(0, |since| since.as_millis() as u64)
 }
 
 fn read_summary(path: &Path) -> io::Result<Summary> {

@@ -215,7 +215,12 @@ impl Tally {
 
     fn add(&mut self, event: &Event) {
         *self.kinds.entry(event.kind).or_default() += 1;
-        self.faults.extend(self.ledger.apply(event).err());
+        self.faults.extend(
+            self.ledger
+                .apply(event)
+                .err()
+                .map(|error| error.to_string()),
+        );
         self.last.insert(event.message, event.kind);
         if let Detail::Acceptance(acceptance) = &event.detail {
             if acceptance.is_report {

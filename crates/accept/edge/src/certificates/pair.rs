@@ -1,13 +1,14 @@
 //! One certificate with its key.
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use keys::{Certificate, FileError, PrivateKey, order_chain, read_certificates, read_private_key};
 use rustls::crypto::aws_lc_rs;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use util::clock::format_seconds;
 
 use super::files::{CERTIFICATE, KEY, ROOT_CA};
 
@@ -44,13 +45,13 @@ impl fmt::Display for Flaw {
             Flaw::Expired(seconds) => write!(
                 f,
                 "it expired {} ago; put its successor there",
-                format_duration(*seconds)
+                format_seconds(seconds.unsigned_abs())
             ),
             Flaw::NotYetValid(seconds) => {
                 write!(
                     f,
                     "it is not valid for another {}; is this machine's clock right?",
-                    format_duration(*seconds)
+                    format_seconds(seconds.unsigned_abs())
                 )
             }
             Flaw::Incomplete(maker) => write!(
@@ -62,32 +63,34 @@ impl fmt::Display for Flaw {
     }
 }
 
-/// Formats a duration in human-readable units.
-fn format_duration(seconds: i64) -> String {
-    match seconds {
-        ..120 => format!("{seconds} s"),
-        120..7_200 => format!("{} min", seconds / 60),
-        7_200..172_800 => format!("{} h", seconds / 3_600),
-        _ => format!("{} days", seconds / 86_400),
+/// Why a directory's certificate and key cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PairError {
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error("{} {error}", path.display())]
+    Key { path: PathBuf, error: UnusableKey },
+}
+
+impl PairError {
+    /// Returns whether a file could not be read, which may be temporary.
+    pub(super) fn is_io_error(&self) -> bool {
+        matches!(self, PairError::File(FileError::Read { .. }))
     }
 }
 
-/// Why a pair cannot be used.
-#[derive(Debug)]
-pub(super) struct PairError {
-    /// What is wrong with which file, and what to do.
-    pub(super) text: String,
-    /// The failure was an I/O error.
-    pub(super) is_io_error: bool,
-}
-
-impl From<FileError> for PairError {
-    fn from(error: FileError) -> PairError {
-        PairError {
-            text: error.to_string(),
-            is_io_error: matches!(error, FileError::Read { .. }),
-        }
-    }
+/// Why a private key cannot be used with a chain. Each message follows the key's file name.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UnusableKey {
+    #[error(
+        "holds a key that TLS cannot use; RSA of 2048 to 8192 bits, P-256, P-384, P-521 and \
+         Ed25519 can be"
+    )]
+    Unsupported,
+    #[error("holds a key without its public half")]
+    NoPublicKey,
+    #[error("does not fit {CERTIFICATE}; put both files of one certificate there")]
+    Mismatch,
 }
 
 impl CertificatePair {
@@ -111,31 +114,27 @@ impl CertificatePair {
                 ..pair
             });
         }
-        CertificatePair::from_chain(chain, &key, dir).map_err(|what| PairError {
-            text: format!("{} {what}", key_path.display()),
-            is_io_error: false,
+        CertificatePair::from_chain(chain, &key, dir).map_err(|error| PairError::Key {
+            path: key_path,
+            error,
         })
     }
 
     /// Builds a pair from a chain and its key. `dir` may contain the issuing root CA.
-    ///
-    /// # Errors
-    /// Returns a description of the key's problem, worded to follow its file name.
     pub(super) fn from_chain(
         chain: Vec<Certificate>,
         key: &PrivateKey,
         dir: &Path,
-    ) -> Result<CertificatePair, String> {
+    ) -> Result<CertificatePair, UnusableKey> {
         let der = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.pkcs8().to_vec()));
         // Do not expose the library's error, since it concerns a private key.
-        let key = aws_lc_rs::default_provider().key_provider.load_private_key(der).map_err(|_| {
-            "holds a key that TLS cannot use; RSA of 2048 to 8192 bits, P-256, P-384, P-521 and Ed25519 can be"
-        })?;
+        let key = aws_lc_rs::default_provider()
+            .key_provider
+            .load_private_key(der)
+            .map_err(|_| UnusableKey::Unsupported)?;
         let public = key.public_key().map(|public| public.to_vec());
-        let public = public.ok_or("holds a key without its public half")?;
-        let chain = order_chain(&public, chain).ok_or_else(|| {
-            format!("does not fit {CERTIFICATE}; put both files of one certificate there")
-        })?;
+        let public = public.ok_or(UnusableKey::NoPublicKey)?;
+        let chain = order_chain(&public, chain).ok_or(UnusableKey::Mismatch)?;
         let own = &chain[0];
         Ok(CertificatePair {
             alternative: None,

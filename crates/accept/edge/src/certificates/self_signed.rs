@@ -47,7 +47,7 @@ impl Certificates {
     ) -> Result<Certificates, CertificateError> {
         let Some(dir) = storage_dir else {
             let generated = make(names, &PKCS_ECDSA_P256_SHA256)?;
-            let pair = generated.pair().map_err(CertificateError::Make)?;
+            let pair = generated.pair()?;
             let mut set = CertificateSet::default();
             set.pairs.insert(TOP_LEVEL_NAME.into(), Arc::new(pair));
             set.rebuild_index(TOP_LEVEL_NAME, Vec::new(), unix_now());
@@ -91,21 +91,21 @@ impl Certificates {
 }
 
 impl GeneratedPem {
-    fn pair(&self) -> Result<CertificatePair, String> {
-        let chain = keys::certificates(self.certificate.as_bytes());
-        let key = keys::private_key(self.key.as_bytes());
-        let (chain, key) = (
-            chain.map_err(|fault| fault.to_string())?,
-            key.map_err(|fault| fault.to_string())?,
-        );
-        CertificatePair::from_chain(chain, &key, Path::new(""))
+    fn pair(&self) -> Result<CertificatePair, CertificateError> {
+        let chain = keys::certificates(self.certificate.as_bytes()).map_err(generation_failed)?;
+        let key = keys::private_key(self.key.as_bytes()).map_err(generation_failed)?;
+        CertificatePair::from_chain(chain, &key, Path::new("")).map_err(generation_failed)
     }
+}
+
+fn generation_failed(error: impl std::error::Error) -> CertificateError {
+    CertificateError::Make(error.to_string())
 }
 
 /// An RSA certificate that lives as long as the process.
 pub(super) fn generate_rsa(names: &[String]) -> Option<Arc<CertifiedKey>> {
     let generated = make(names, &PKCS_RSA_SHA256);
-    let pair = generated.and_then(|generated| generated.pair().map_err(CertificateError::Make));
+    let pair = generated.and_then(|generated| generated.pair());
     let pair = pair.inspect_err(|error| tracing::error!(%error, "RSA-only clients get no TLS"));
     pair.ok().map(|pair| pair.key)
 }

@@ -189,7 +189,7 @@ fn generate_certificate(
         .push(rcgen::DnType::CommonName, name);
     let at = |days: i64| {
         let seconds = u64::try_from(unix_now() + days * DAY).unwrap();
-        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+        std::time::UNIX_EPOCH + Duration::from_secs(seconds)
     };
     (params.not_before, params.not_after) = (at(days.start).into(), at(days.end).into());
     let made = match issuer {

@@ -10,7 +10,7 @@ use sasl::server::Login;
 use smtp::server::Answer;
 
 use super::SessionDriver;
-use crate::{logins, permit, ready};
+use crate::{logins, permit};
 
 /// Number of characters logged for an unknown username, since it may be a mistyped password.
 const UNKNOWN_USERNAME_LOG_CHARS: usize = 3;
@@ -65,7 +65,7 @@ impl SessionDriver {
             | Login::Password {
                 password: token, ..
             } => {
-                let now = ready::unix_ms() / 1000;
+                let now = util::clock::unix_seconds();
                 match policy::bearer(&catalog, &username, token.expose(), now) {
                     Ok(account) => client.account = Some(account),
                     Err(refusal) => {

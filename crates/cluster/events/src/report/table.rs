@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use super::counts::Counts;
+use crate::error::ParseError;
 use crate::event::{Detail, Event, EventId, Gap, Kind};
 use crate::varint::{Reader, put, put_bytes};
 
@@ -110,10 +111,8 @@ impl Table {
     }
 
     /// Decodes the output of [`Table::to_bytes`].
-    pub fn from_bytes(bytes: &[u8]) -> Result<Self, String> {
-        read_table(&mut Reader(bytes)).ok_or_else(|| {
-            "the report is damaged or has an unknown format; use the same version of postroad as the queue nodes".into()
-        })
+    pub fn from_bytes(bytes: &[u8]) -> Result<Self, ParseError> {
+        read_table(&mut Reader(bytes)).ok_or(ParseError::Table)
     }
 }
 

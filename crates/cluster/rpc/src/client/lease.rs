@@ -33,7 +33,7 @@ impl QueueClient {
             .inner
             .nodes
             .get(address)
-            .map_err(Status::invalid_argument)?;
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let (sender, requests) = mpsc::channel(REQUESTS_WAITING_MAX);
         let what = Some(lease_request::What::Hello(hello));
         // Cannot fail: the channel is empty and the receiver is alive.

@@ -58,7 +58,7 @@ pub use records::{
     KeyChanges, KeyWatch, RECORD_GETS_MAX, RECORD_KEY_MAX, RECORD_VALUE_MAX,
     RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RECORDS_SINCE, RecordsClient, WriteOutcome,
 };
-pub use route::{Gateway, InvalidToken};
+pub use route::{Gateway, InvalidHeader};
 pub use settle::SettleOutcome;
 pub use topology::TopologyView;
 use tries::RETRY_PAUSE;
@@ -181,7 +181,7 @@ pub(crate) struct Node {
 }
 
 impl ConnectionPool {
-    fn get(&self, address: &str) -> Result<Arc<Node>, String> {
+    fn get(&self, address: &str) -> Result<Arc<Node>, route::ChannelError> {
         let mut nodes = self.by_address.lock();
         if let Some(node) = nodes.get(address) {
             return Ok(node.clone());
@@ -363,7 +363,7 @@ impl QueueClient {
             .inner
             .nodes
             .get(address)
-            .map_err(AttemptError::Retryable)?;
+            .map_err(|error| AttemptError::Retryable(error.to_string()))?;
         match tokio::time::timeout(CALL_TIMEOUT, call(node.link.channel.clone())).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) if is_permanent(&status) => {

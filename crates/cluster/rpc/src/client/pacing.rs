@@ -62,7 +62,7 @@ impl QueueClient {
             .inner
             .nodes
             .get(address)
-            .map_err(Status::invalid_argument)?;
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         let (report, reports) = mpsc::channel(REPORTS_WAITING_MAX);
         // Cannot fail: the channel is empty and the receiver is alive.
         let _ = report.try_send(first);

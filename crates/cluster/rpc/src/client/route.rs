@@ -20,7 +20,7 @@ use tower::Service;
 
 use super::{LocalNode, LocalNodes};
 use crate::Role;
-use crate::tls::{Connector, NodeTls, endpoint};
+use crate::tls::{AddressError, Connector, NodeTls, endpoint};
 
 /// A connection to one queue node, by either route.
 pub(crate) type Channel = InterceptedService<transport::Channel, Headers>;
@@ -117,8 +117,8 @@ impl Gateway {
     ///
     /// # Errors
     /// Fails if the relay name or token is not a valid header value.
-    pub fn new(port: u16, relay: &str, token: &str) -> Result<Gateway, String> {
-        let bearer = bearer(token).map_err(|error| error.to_string())?;
+    pub fn new(port: u16, relay: &str, token: &str) -> Result<Gateway, InvalidHeader> {
+        let bearer = bearer(token)?;
         let relay = header("the relay's name", relay)?;
         let port = LoopbackPort(Arc::new(AtomicU16::new(port)));
         let endpoint = Endpoint::from_static("http://127.0.0.1");
@@ -141,7 +141,7 @@ impl Gateway {
     ///
     /// # Errors
     /// The token cannot be sent in a header.
-    pub fn set_token(&self, token: &str) -> Result<(), InvalidToken> {
+    pub fn set_token(&self, token: &str) -> Result<(), InvalidHeader> {
         let value = bearer(token)?;
         if let Some(shared) = &self.headers.authorization {
             *shared.write() = value;
@@ -153,7 +153,7 @@ impl Gateway {
     ///
     /// # Errors
     /// The name cannot be sent in a header.
-    pub fn set_tenant(&mut self, tenant: &str) -> Result<(), String> {
+    pub fn set_tenant(&mut self, tenant: &str) -> Result<(), InvalidHeader> {
         let tenant = header("the tenant's name", tenant)?;
         self.headers
             .fixed
@@ -162,20 +162,31 @@ impl Gateway {
     }
 }
 
-/// A token that cannot be sent in a header.
+/// A value that cannot be sent in a gRPC header.
 #[derive(Debug, thiserror::Error)]
-#[error("the token is not valid: it must be one line of ASCII text")]
-pub struct InvalidToken;
+#[error("{what} is not valid: it must be one line of ASCII text")]
+pub struct InvalidHeader {
+    what: &'static str,
+}
 
-fn bearer(token: &str) -> Result<AsciiMetadataValue, InvalidToken> {
-    let mut value = header("the token", &format!("Bearer {token}")).map_err(|_| InvalidToken)?;
+/// Why no channel to a node can be created.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ChannelError {
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    #[error(transparent)]
+    Header(#[from] InvalidHeader),
+}
+
+fn bearer(token: &str) -> Result<AsciiMetadataValue, InvalidHeader> {
+    let mut value = header("the token", &format!("Bearer {token}"))?;
     value.set_sensitive(true);
     Ok(value)
 }
 
-fn header(what: &str, text: &str) -> Result<AsciiMetadataValue, String> {
+fn header(what: &'static str, text: &str) -> Result<AsciiMetadataValue, InvalidHeader> {
     let value = text.parse().ok().filter(|_| text.is_ascii());
-    value.ok_or_else(|| format!("{what} is not valid: it must be one line of ASCII text"))
+    value.ok_or(InvalidHeader { what })
 }
 
 pub(super) enum Route {
@@ -185,7 +196,7 @@ pub(super) enum Route {
 
 impl Route {
     /// Creates a channel that connects on its first call.
-    pub(super) fn channel(&self, address: &str) -> Result<Channel, String> {
+    pub(super) fn channel(&self, address: &str) -> Result<Channel, ChannelError> {
         match self {
             Route::Direct(tls) => {
                 let connector = Connector::new(tls.clone());

@@ -299,7 +299,7 @@ async fn follow_one(
 ) -> String {
     let node = match nodes.get(address) {
         Ok(node) => node,
-        Err(reason) => return reason,
+        Err(error) => return error.to_string(),
     };
     let mut stub = Stub::new(node.link.channel.clone());
     let ask = stub.watch_topology(WatchTopologyRequest {

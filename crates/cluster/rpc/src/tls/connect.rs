@@ -24,14 +24,25 @@ use super::{HTTP2_FRAME_BYTES, NodeTls, PING_INTERVAL, PING_TIMEOUT, WINDOW_BYTE
 /// next one.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Why a node's address cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AddressError {
+    /// The text is not the authority of a URI.
+    #[error("{0:?} is no address; expected host:port")]
+    Invalid(String),
+    /// The address has a host only.
+    #[error("{0:?} has no port; expected host:port")]
+    NoPort(String),
+}
+
 /// Builds an endpoint for `host:port` with the cluster's HTTP/2 window and keepalive settings. Use
 /// with `connect_with_connector_lazy(Connector::new(..))`. The scheme is `http` so that tonic does
 /// not add its own TLS.
-pub fn endpoint(address: &str) -> Result<Endpoint, String> {
+pub fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|_| format!("{address:?} is no address; expected host:port"))?;
+        .map_err(|_| AddressError::Invalid(address.to_owned()))?;
     if endpoint.uri().port_u16().is_none() {
-        return Err(format!("{address:?} has no port; expected host:port"));
+        return Err(AddressError::NoPort(address.to_owned()));
     }
     Ok(endpoint
         .initial_stream_window_size(WINDOW_BYTES)

@@ -27,9 +27,9 @@ mod connect;
 mod verify;
 
 pub use accept::{Incoming, TlsIo, incoming, server};
-pub use connect::{Connector, endpoint, format_error_chain};
+pub use connect::{AddressError, Connector, endpoint, format_error_chain};
 use verify::Verifier;
-pub use verify::verify_leaf;
+pub use verify::{LeafError, VerifyError, verify_leaf};
 
 /// Minimum interval between checks for changed files. Handshakes trigger the check.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
@@ -42,9 +42,7 @@ const ALPN: &[u8] = b"h2";
 /// HTTP/2 stream and connection window, in bytes. The default 64 KiB holds eight 8 KiB bodies; this
 /// holds 6 ms of a 10 Gbit/s link.
 pub const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
-/// Maximum gRPC message size, in bytes. Fits a frame with 1 MiB of bodies plus envelopes, or a
-/// single 1 MiB body.
-pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub use proto::limits::MESSAGE_BYTES_MAX;
 /// HTTP/2 frame size in bytes, equal to four TLS records. The default 16 KiB costs 10% more CPU
 /// with 10 KiB bodies.
 const HTTP2_FRAME_BYTES: u32 = 64 * 1024;

@@ -13,22 +13,30 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, OtherError, SignatureScheme,
 };
 use rustls_pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
+use util::clock::format_seconds;
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::identity::{Identity, Role};
 
 /// Why a certificate was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum VerifyError {
+pub enum VerifyError {
     /// The certificate is unreadable or carries no identity.
     NoIdentity(String),
     /// Chain validation failed: unknown CA, expired or wrong key usage.
     Chain(Identity, webpki::Error),
     /// Signed by our CA, but for a different cluster name.
-    Cluster { found: Identity, ours: String },
+    Cluster {
+        /// The identity in the certificate.
+        found: Identity,
+        /// The name of this node's cluster.
+        ours: String,
+    },
     /// The role is not allowed on this connection.
     Role {
+        /// The identity in the certificate.
         found: Identity,
+        /// The allowed roles.
         wanted: &'static [Role],
     },
 }
@@ -44,7 +52,7 @@ impl fmt::Display for VerifyError {
                 write!(
                     f,
                     "the certificate of {who} expired {} ago",
-                    format_duration(ago)
+                    format_seconds(ago)
                 )
             }
             VerifyError::Chain(who, webpki::Error::CertNotValidYet { time, not_before }) => {
@@ -52,7 +60,7 @@ impl fmt::Display for VerifyError {
                 write!(
                     f,
                     "the certificate of {who} is not valid for another {}; compare the machines' clocks",
-                    format_duration(ahead)
+                    format_seconds(ahead)
                 )
             }
             VerifyError::Chain(who, webpki::Error::UnknownIssuer) => write!(
@@ -83,16 +91,6 @@ impl fmt::Display for VerifyError {
     }
 }
 
-/// Formats a number of seconds for display.
-fn format_duration(seconds: u64) -> String {
-    match seconds {
-        0..=119 => format!("{seconds} s"),
-        120..=7_199 => format!("{} min", seconds / 60),
-        7_200..=172_799 => format!("{} h", seconds / 3_600),
-        _ => format!("{} days", seconds / 86_400),
-    }
-}
-
 /// Extracts the identity from a certificate without verifying it.
 pub(crate) fn identity_of(cert: &CertificateDer<'_>) -> Result<Identity, VerifyError> {
     let parsed = EndEntityCert::try_from(cert)
@@ -101,7 +99,9 @@ pub(crate) fn identity_of(cert: &CertificateDer<'_>) -> Result<Identity, VerifyE
         .valid_uri_names()
         .filter(|uri| uri.starts_with("spiffe://"));
     match (uris.next(), uris.next()) {
-        (Some(uri), None) => Identity::parse(uri).map_err(VerifyError::NoIdentity),
+        (Some(uri), None) => {
+            Identity::parse(uri).map_err(|error| VerifyError::NoIdentity(error.to_string()))
+        }
         (None, _) => Err(VerifyError::NoIdentity(
             "it has no URI spiffe://<cluster>/<role>/<name>".into(),
         )),
@@ -172,33 +172,49 @@ impl Verifier {
     }
 }
 
+/// Why [`verify_leaf`] rejected a certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum LeafError {
+    /// The bundle or the leaf holds no readable certificate.
+    #[error(transparent)]
+    Pem(#[from] keys::KeyError),
+    /// A CA is unusable, or the chain is invalid.
+    #[error("{0}")]
+    Chain(webpki::Error),
+    /// The leaf's identity is missing or not acceptable.
+    #[error(transparent)]
+    Identity(Box<VerifyError>),
+}
+
+impl From<VerifyError> for LeafError {
+    fn from(error: VerifyError) -> LeafError {
+        match error {
+            VerifyError::Chain(_, error) => LeafError::Chain(error),
+            other => LeafError::Identity(Box::new(other)),
+        }
+    }
+}
+
 /// Verifies a leaf certificate as a node of its cluster would if it trusted `bundle`. Both
 /// arguments are PEM.
-pub fn verify_leaf(bundle: &str, leaf: &str, now: SystemTime) -> Result<(), String> {
-    let read = |pem: &str| keys::certificates(pem.as_bytes()).map_err(|fault| fault.to_string());
+pub fn verify_leaf(bundle: &str, leaf: &str, now: SystemTime) -> Result<(), LeafError> {
+    let read = |pem: &str| keys::certificates(pem.as_bytes());
     let mut anchors = Vec::new();
     for one in read(bundle)? {
         let der = CertificateDer::from(one.der);
-        let anchor = webpki::anchor_from_trusted_cert(&der).map_err(|e| e.to_string())?;
+        let anchor = webpki::anchor_from_trusted_cert(&der).map_err(LeafError::Chain)?;
         anchors.push(anchor.to_owned());
     }
     let leaf = CertificateDer::from(read(leaf)?.swap_remove(0).der);
-    let cluster = identity_of(&leaf).map_err(|e| e.to_string())?.cluster;
+    let cluster = identity_of(&leaf)?.cluster;
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let now = UnixTime::since_unix_epoch(
         now.duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default(),
     );
-    match Verifier::new(cluster, &Role::ALL, anchors, &provider).check(
-        &leaf,
-        &[],
-        now,
-        KeyUsage::client_auth(),
-    ) {
-        Ok(_) => Ok(()),
-        Err(VerifyError::Chain(_, error)) => Err(error.to_string()),
-        Err(other) => Err(other.to_string()),
-    }
+    let verifier = Verifier::new(cluster, &Role::ALL, anchors, &provider);
+    verifier.check(&leaf, &[], now, KeyUsage::client_auth())?;
+    Ok(())
 }
 
 /// Wraps the rejection in a rustls error. The peer only gets an alert, without the text.

@@ -2,6 +2,7 @@
 
 use jiff::civil::{Date, Time, date};
 
+use super::error::RowError;
 use crate::entry::{DAY_MS, clean_text};
 
 /// The serial number that spreadsheets give 1970-01-01.
@@ -21,24 +22,17 @@ pub enum DateOrder {
 
 /// Parses a date into ms since the Unix epoch. An ambiguous date is an error unless `order` is
 /// given.
-pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<u64, String> {
+pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<u64, RowError> {
     let found = match order {
         Some(order) => read(text, order),
         None => match parse_both_orders(text) {
             (Some(one), Some(other)) if one != other => {
-                return Err(format!(
-                    "the date {text:?} is ambiguous; give --date-order dmy or --date-order mdy"
-                ));
+                return Err(RowError::AmbiguousDate(text.to_owned()));
             }
             (one, other) => one.or(other),
         },
     };
-    found.ok_or_else(|| {
-        format!(
-            "{:?} cannot be read as a date; write it as 2024-01-31 or 2024-01-31T08:00:00Z",
-            clean_text(text)
-        )
-    })
+    found.ok_or_else(|| RowError::InvalidDate(clean_text(text)))
 }
 
 /// Returns the day/month order of a date that is valid in only one order.

@@ -6,6 +6,7 @@ use csv::StringRecord;
 use events::EventId;
 
 use super::dates::{self, DateOrder};
+use super::error::{ImportError, RowError};
 use super::export::unescape;
 use super::failure::{self, Decision};
 use super::json::{self, JsonError, SendGridList};
@@ -44,15 +45,14 @@ pub struct Import {
 ///
 /// # Errors
 /// Fails if the file as a whole is unreadable. The message says how to fix it.
-pub fn import(bytes: &[u8], options: Options<'_>) -> Result<Import, String> {
+pub fn import(bytes: &[u8], options: Options<'_>) -> Result<Import, ImportError> {
     let (text, is_encoding_guessed) = decode(bytes, options.encoding)?;
     let mut collector = Collector::default();
     if is_encoding_guessed {
         collector.imported.warnings.push("the file is not UTF-8 and is read as windows-1252; if notes look wrong, give --encoding".to_owned());
     }
     if json::is_json(&text) {
-        read_json(&text, options, is_encoding_guessed, &mut collector)
-            .map_err(|error| error.to_string())?;
+        read_json(&text, options, is_encoding_guessed, &mut collector)?;
         return Ok(collector.finish());
     }
     let layout = Layout::find(&text)?;
@@ -254,18 +254,18 @@ struct RowReader<'a> {
 }
 
 impl RowReader<'_> {
-    fn entry(&self, row: &StringRecord) -> Result<Entry, String> {
+    fn entry(&self, row: &StringRecord) -> Result<Entry, RowError> {
         let cell = |column| self.layout.cell(row, column);
         let width = self.layout.width;
         if row.iter().skip(width).any(|extra| !extra.trim().is_empty()) {
-            return Err(format!(
-                "the row has {} cells and the table's first row has {width}; put quotes around text that contains the separator",
-                row.len()
-            ));
+            return Err(RowError::TooManyCells {
+                cells: row.len(),
+                width,
+            });
         }
         let address = unescape(cell(Column::Address));
         if self.is_encoding_guessed && !address.is_ascii() {
-            return Err("the address is not ASCII and the file is not UTF-8; give its encoding, such as --encoding windows-1252".to_owned());
+            return Err(RowError::GuessedEncoding);
         }
         let note = match (cell(Column::Note), cell(Column::Reason)) {
             ("", reason) if parse_cause(reason).is_none() => reason,
@@ -288,30 +288,26 @@ impl RowReader<'_> {
         })
     }
 
-    fn tenant(&self, cell: &str) -> Result<String, String> {
+    fn tenant(&self, cell: &str) -> Result<String, RowError> {
         let chosen = self.options.tenant;
         if cell.is_empty() {
             return Ok(chosen.to_owned());
         }
         let named = normalize_tenant(&unescape(cell))?;
         if self.options.only_this_tenant && named != chosen {
-            return Err(format!(
-                "the row is for the tenant {named}, not for {chosen}; leave out --tenant, or remove the column"
-            ));
+            return Err(RowError::OtherTenant {
+                named,
+                chosen: chosen.to_owned(),
+            });
         }
         Ok(named)
     }
 
-    fn cause(&self, row: &StringRecord) -> Result<Cause, String> {
+    fn cause(&self, row: &StringRecord) -> Result<Cause, RowError> {
         let cell = |column| self.layout.cell(row, column);
         let own = cell(Column::Cause);
         if !own.is_empty() {
-            return parse_cause(own).ok_or_else(|| {
-                format!(
-                    "{:?} is not a cause; write manual, bounce, complaint or unsubscribe",
-                    clean_text(own)
-                )
-            });
+            return parse_cause(own).ok_or_else(|| RowError::UnknownCause(clean_text(own)));
         }
         let (reason, status) = (cell(Column::Reason), cell(Column::Status));
         Ok(match parse_cause(reason).or_else(|| parse_cause(status)) {
@@ -328,7 +324,7 @@ impl RowReader<'_> {
         })
     }
 
-    fn time(&self, cell: &str) -> Result<Option<u64>, String> {
+    fn time(&self, cell: &str) -> Result<Option<u64>, RowError> {
         if ["", "-", "never", "none", "null", "n/a"]
             .iter()
             .any(|blank| cell.eq_ignore_ascii_case(blank))

@@ -16,9 +16,10 @@ const LISTS: [&str; 6] = [
     "value",
 ];
 
+/// A JSON file that cannot be read as a list of records.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid JSON: {0}; correct the file, or export the list again")]
-pub(super) struct JsonError(#[from] serde_json::Error);
+pub struct JsonError(#[from] serde_json::Error);
 
 /// SendGrid's records do not name their list, but each list has its own set of fields.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -174,7 +174,9 @@ fn missing_page_produces_a_warning() {
 #[test]
 fn errors_include_the_position() {
     let broken = "[\r\n{\"email\": \"a@x.example\"}\r\n{}]";
-    let error = import(broken.as_bytes(), Options::default()).unwrap_err();
+    let error = import(broken.as_bytes(), Options::default())
+        .unwrap_err()
+        .to_string();
     assert!(
         error.starts_with("invalid JSON") && error.contains("line 3 column 1"),
         "{error}"

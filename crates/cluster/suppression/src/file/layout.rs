@@ -4,11 +4,12 @@ use csv::StringRecord;
 use unicode_normalization::UnicodeNormalization;
 
 use super::dates;
+use super::error::ImportError;
 use super::text::Rows;
 use crate::entry::{Cause, clean_text, normalize_address};
 
 /// Lines within which the table must start. Titles and export details take a handful.
-const HEAD_LINES_MAX: usize = 100;
+pub(super) const HEAD_LINES_MAX: usize = 100;
 /// Candidate separators. On a tie, the later one wins.
 const SEPARATORS: &[u8] = b"|\t;,";
 
@@ -98,9 +99,9 @@ impl Layout {
         Some(Layout::new(names, columns_by_name(names)?, true))
     }
 
-    pub(super) fn find(text: &str) -> Result<Layout, String> {
+    pub(super) fn find(text: &str) -> Result<Layout, ImportError> {
         if text.trim().is_empty() {
-            return Err("the file is empty; export the list again".to_owned());
+            return Err(ImportError::Empty);
         }
         let lines: Vec<&str> = text.lines().take(HEAD_LINES_MAX).collect();
         let declared = lines[0]
@@ -137,13 +138,10 @@ impl Layout {
         if let Some(header) = header {
             return Ok(header);
         }
-        let advice = "add a header row that names the column of addresses `email`";
         let Some(first) = lines.iter().position(|line| line.contains('@')) else {
-            return Err(format!(
-                "the first {HEAD_LINES_MAX} lines have no mail address; {advice}"
-            ));
+            return Err(ImportError::NoAddress);
         };
-        at_line(first, false).ok_or_else(|| format!("line {}: the row does not have exactly one valid mail address; correct it, or {advice}", first + 1))
+        at_line(first, false).ok_or(ImportError::NoAddressColumn(first + 1))
     }
 
     /// Returns the trimmed cell, or an empty string if the file or row lacks the column.

@@ -2,6 +2,7 @@
 //! and spreadsheets. Writes CSV that is safe from formula injection.
 
 mod dates;
+mod error;
 mod export;
 mod failure;
 mod import;
@@ -14,5 +15,7 @@ mod tests;
 mod text;
 
 pub use dates::DateOrder;
+pub use error::ImportError;
 pub use export::{escape_cell, export};
 pub use import::{Import, Options, import};
+pub use json::JsonError;

@@ -12,7 +12,7 @@ const SHOP: Options<'static> = Options {
 };
 
 fn read(bytes: &[u8], options: Options<'_>) -> Result<Vec<Entry>, String> {
-    let found = import(bytes, options)?;
+    let found = import(bytes, options).map_err(|error| error.to_string())?;
     found
         .invalid
         .into_iter()

@@ -2,6 +2,9 @@
 
 use csv::StringRecord;
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
+use util::text::{ByteOrder, Utf16};
+
+use super::error::ImportError;
 
 /// Number of bytes inspected to detect UTF-16 without a byte order mark: a line or two.
 const SNIFF_BYTES: usize = 200;
@@ -16,21 +19,16 @@ const OTHER_FORMATS: [(&[u8], &str); 5] = [
 ];
 
 /// Decodes the file to text with LF line endings. Also returns whether the encoding was guessed.
-pub(super) fn decode(bytes: &[u8], label: Option<&str>) -> Result<(String, bool), String> {
+pub(super) fn decode(bytes: &[u8], label: Option<&str>) -> Result<(String, bool), ImportError> {
     if let Some((_, format)) = OTHER_FORMATS
         .iter()
         .find(|(start, _)| bytes.starts_with(start))
     {
-        return Err(format!(
-            "the file is {format}; save the list as CSV in UTF-8"
-        ));
+        return Err(ImportError::OtherFormat(format));
     }
     let encoding = match label {
-        Some(label) => Encoding::for_label(label.as_bytes()).ok_or_else(|| {
-            format!(
-                "the encoding {label:?} is not known; give a name such as windows-1252 or shift_jis"
-            )
-        })?,
+        Some(label) => Encoding::for_label(label.as_bytes())
+            .ok_or_else(|| ImportError::UnknownEncoding(label.to_owned()))?,
         None => detect(bytes),
     };
     // A byte order mark overrides the encoding.
@@ -41,32 +39,20 @@ pub(super) fn decode(bytes: &[u8], label: Option<&str>) -> Result<(String, bool)
             .lines()
             .take_while(|line| !line.contains('\u{fffd}'))
             .count();
-        return Err(format!(
-            "line {line}: the text is not valid {}; save the list as CSV in UTF-8",
-            used.name()
-        ));
+        return Err(ImportError::InvalidText {
+            line,
+            encoding: used.name(),
+        });
     }
     Ok((text, label.is_none() && used == WINDOWS_1252))
 }
 
 fn detect(bytes: &[u8]) -> &'static Encoding {
-    let head = &bytes[..bytes.len().min(SNIFF_BYTES)];
-    let is_mostly_zero = |from: usize| {
-        head.iter()
-            .skip(from)
-            .step_by(2)
-            .filter(|byte| **byte == 0)
-            .count()
-            > head.len() / 4
-    };
-    if is_mostly_zero(1) {
-        UTF_16LE
-    } else if is_mostly_zero(0) {
-        UTF_16BE
-    } else if std::str::from_utf8(bytes).is_ok() {
-        UTF_8
-    } else {
-        WINDOWS_1252
+    match Utf16::detect(bytes, SNIFF_BYTES).map(Utf16::byte_order) {
+        Some(ByteOrder::LittleEndian) => UTF_16LE,
+        Some(ByteOrder::BigEndian) => UTF_16BE,
+        None if std::str::from_utf8(bytes).is_ok() => UTF_8,
+        None => WINDOWS_1252,
     }
 }
 
@@ -80,7 +66,11 @@ pub(super) struct Rows {
 impl Rows {
     /// Preprocesses text for the CSV reader. Drops spaces before an opening quote, and rejects an
     /// unclosed quote, which would swallow the following rows.
-    pub(super) fn new(source: &str, separator: u8, lines_before: usize) -> Result<Rows, String> {
+    pub(super) fn new(
+        source: &str,
+        separator: u8,
+        lines_before: usize,
+    ) -> Result<Rows, ImportError> {
         let ends_cell = |c: char| c == '\n' || c == char::from(separator);
         let mut text = String::with_capacity(source.len());
         let (mut line, mut at_start, mut opened) = (lines_before + 1, true, None);
@@ -102,9 +92,7 @@ impl Rows {
             text.push(c);
         }
         match opened {
-            Some(line) => Err(format!(
-                "line {line}: a quote is not closed; close it or remove it"
-            )),
+            Some(line) => Err(ImportError::UnclosedQuote(line)),
             None => Ok(Rows {
                 text,
                 separator,

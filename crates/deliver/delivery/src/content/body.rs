@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use message::BodyVerifier;
 use message::mime::Rewriter;
-use rpc::QueueClient;
+use rpc::{CallError, QueueClient};
 
 use crate::attempt::DeliveryItem;
 use crate::clock::now;
@@ -14,6 +14,17 @@ use crate::content::form::{ConversionStats, MessageForm};
 
 /// Chunk size for large bodies: the maximum that one Fetch returns.
 const FETCH_BYTES: u32 = 1024 * 1024;
+
+/// Why a message body cannot be read now. The item is deferred.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BodyError {
+    #[error("the body cannot be read from the queue: {0}")]
+    Fetch(#[from] CallError),
+    #[error("the queue's body ends at {offset} of {size} octets")]
+    Truncated { offset: u64, size: u64 },
+    #[error("the message's body is damaged in the queue")]
+    DigestMismatch,
+}
 
 /// Reads a message body from the handout, or from the queue in chunks.
 pub(crate) struct Body {
@@ -59,7 +70,7 @@ impl Body {
         &mut self,
         queue: &QueueClient,
         work: &DeliveryItem,
-    ) -> Result<(Bytes, bool), String> {
+    ) -> Result<(Bytes, bool), BodyError> {
         let inline = &work.handout.body;
         let bytes = if !inline.is_empty() || self.size == 0 {
             inline.clone()
@@ -67,16 +78,15 @@ impl Body {
             let length = u32::try_from(self.size - self.offset)
                 .unwrap_or(u32::MAX)
                 .min(FETCH_BYTES);
-            let fetched = queue
+            queue
                 .fetch(work.shard, work.item.message, self.offset, length)
-                .await;
-            fetched.map_err(|error| format!("the body cannot be read from the queue: {error}"))?
+                .await?
         };
         if bytes.is_empty() && self.offset < self.size {
-            return Err(format!(
-                "the queue's body ends at {} of {} octets",
-                self.offset, self.size
-            ));
+            return Err(BodyError::Truncated {
+                offset: self.offset,
+                size: self.size,
+            });
         }
         let last = self.offset + bytes.len() as u64 >= self.size;
         if let Some(check) = &mut self.check {
@@ -100,7 +110,7 @@ impl Body {
     }
 
     /// Verifies that the data read matches the size and digest accepted by the edge node.
-    pub(crate) fn check(&self, work: &DeliveryItem) -> Result<(), String> {
+    pub(crate) fn check(&self, work: &DeliveryItem) -> Result<(), BodyError> {
         let holds = self.check.as_ref().is_some_and(BodyVerifier::is_valid);
         if holds && self.offset == self.size {
             return Ok(());
@@ -108,7 +118,7 @@ impl Body {
         metrics::counter!("postroad_bodies_damaged_total").increment(1);
         tracing::error!(item = %work.item, shard = work.shard, octets = self.offset, seconds = (now() - self.started).as_secs(),
             "the body does not have the digest that it was accepted with: it is not sent; check the queue nodes' disks");
-        Err("the message's body is damaged in the queue".into())
+        Err(BodyError::DigestMismatch)
     }
 }
 

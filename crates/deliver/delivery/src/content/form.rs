@@ -1,4 +1,4 @@
-//! The form in which a message is sent: unchanged, or converted for the next hop (crate `mime`).
+//! The form in which a message is sent: unchanged, or converted for the next hop ([`message::mime`]).
 //!
 //! A message that we sign is converted once before signing, to a form that every next hop accepts.
 //! Other messages are converted per next hop as needed. Both take an extra read, for the plan and
@@ -11,7 +11,7 @@ use rpc::QueueClient;
 use smtp::client::Transaction;
 
 use crate::attempt::DeliveryItem;
-use crate::content::body::Body;
+use crate::content::body::{Body, BodyError};
 
 /// Whether and how a message is converted for sending.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl MessageForm {
         queue: &QueueClient,
         work: &DeliveryItem,
         takes: NextHopSupport,
-    ) -> Result<MessageForm, String> {
+    ) -> Result<MessageForm, BodyError> {
         let takes_all = takes.eight_bit && takes.utf8_header;
         // The queue does not know whether a body has long lines, so one that was too large for the
         // handout is read for a plan.
@@ -82,7 +82,7 @@ pub(crate) async fn plan(
     queue: &QueueClient,
     work: &DeliveryItem,
     takes: NextHopSupport,
-) -> Result<Option<Arc<ConversionPlan>>, String> {
+) -> Result<Option<Arc<ConversionPlan>>, BodyError> {
     run_survey(queue, work, Analyzer::new(takes)).await
 }
 
@@ -90,7 +90,7 @@ async fn run_survey(
     queue: &QueueClient,
     work: &DeliveryItem,
     mut survey: Analyzer,
-) -> Result<Option<Arc<ConversionPlan>>, String> {
+) -> Result<Option<Arc<ConversionPlan>>, BodyError> {
     let mut body = Body::new(work, &MessageForm::Whole);
     let mut last = false;
     while !last {

@@ -109,7 +109,10 @@ impl Intake {
             match sender::domain(&intake.queue, &work).await {
                 Ok(domain) => intake.enqueue_from(work, &destination, domain.as_deref()),
                 // RFC 3463 X.3.0: other mail system status.
-                Err(text) => intake.outcomes.defer_untried(work, "4.3.0", &text),
+                Err(error) => {
+                    let text = error.to_string();
+                    intake.outcomes.defer_untried(work, "4.3.0", &text);
+                }
             }
         };
         if is_here {
@@ -169,7 +172,9 @@ impl Intake {
                     intake.outcomes.finish(work, results, None);
                 }
                 // RFC 3463 X.3.0: other mail system status.
-                Err(text) => intake.outcomes.defer_untried(work, "4.3.0", &text),
+                Err(error) => intake
+                    .outcomes
+                    .defer_untried(work, "4.3.0", &error.to_string()),
             }
         };
         self.spawn(item, task);

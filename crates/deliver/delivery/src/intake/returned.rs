@@ -11,7 +11,7 @@ use rpc::QueueClient;
 use tokio::sync::Semaphore;
 
 use crate::attempt::DeliveryItem;
-use crate::content::body::Body;
+use crate::content::body::{Body, BodyError};
 use crate::content::form::MessageForm;
 use crate::live_config::LiveConfig;
 
@@ -25,6 +25,15 @@ pub(crate) struct FeedbackHandler {
     permits: Semaphore,
     configured: Arc<LiveConfig>,
     queue: QueueClient,
+}
+
+/// Why a message to a feedback address cannot be processed now.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReadError {
+    #[error(transparent)]
+    Body(#[from] BodyError),
+    #[error(transparent)]
+    Receive(#[from] feedback::ReceiveError),
 }
 
 impl FeedbackHandler {
@@ -66,7 +75,7 @@ impl FeedbackHandler {
         catalog: &Catalog,
         work: &DeliveryItem,
         recipient: &Mailbox,
-    ) -> Result<Disposition, String> {
+    ) -> Result<Disposition, ReadError> {
         let _permit = self.permits.acquire().await;
         // The first chunk covers everything that is parsed of a bounce or complaint.
         let (content, _) = Body::new(work, &MessageForm::Whole)
@@ -81,7 +90,7 @@ impl FeedbackHandler {
             now_ms: work.handout.cluster_time_ms,
             node: &self.configured.config.name,
         };
-        self.paths.receive(&self.queue, catalog, &incoming).await
+        Ok(self.paths.receive(&self.queue, catalog, &incoming).await?)
     }
 }
 

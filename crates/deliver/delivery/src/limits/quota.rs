@@ -3,14 +3,15 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use lease::{Pause, PauseCause};
 use parking_lot::Mutex;
 use proto::v1::{ReserveRecipientsRequest, ReserveRecipientsResponse};
 use resource::SmartHost;
 use resource::document::sha256;
-use rpc::QueueClient;
+use rpc::{CallError, QueueClient};
+use util::clock::unix_ms;
 
 use crate::clock::now;
 
@@ -45,10 +46,7 @@ impl Quota {
         let username = username.or(host.limits_scope()).unwrap_or_default();
         let account = format!("{}\0{credential}\0{username}", host.target.host);
         let name = sha256(account.as_bytes());
-        let name: String = name[..NAME_HASH_BYTES]
-            .iter()
-            .map(|octet| format!("{octet:02x}"))
-            .collect();
+        let name = data_encoding::HEXLOWER.encode(&name[..NAME_HASH_BYTES]);
         Some(Quota {
             account: name.into(),
             recipients,
@@ -109,10 +107,10 @@ impl Quotas {
             limit: quota.recipients,
             wanted: wanted.max(quota.recipients / RESERVATION_DIVISOR),
         });
-        let answer = asked.await.map_err(|error| error.to_string());
+        let answer = asked.await;
         if let Err(error) = &answer {
             tracing::warn!(
-                error,
+                error = error.to_string(),
                 "mail waits for a smart host: the queue cannot count its recipients"
             );
         }
@@ -154,7 +152,7 @@ impl Quotas {
 fn apply_reservation(
     account: &mut Account,
     limit: u32,
-    answer: Result<ReserveRecipientsResponse, String>,
+    answer: Result<ReserveRecipientsResponse, CallError>,
     now: Instant,
     unix_ms: u64,
 ) {
@@ -187,11 +185,6 @@ fn apply_reservation(
 fn format_utc_time(unix_ms: u64) -> String {
     let minutes = unix_ms / 60_000;
     format!("{:02}:{:02} UTC", minutes / 60 % 24, minutes % 60)
-}
-
-fn unix_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| since.as_millis() as u64)
 }
 
 #[cfg(test)]

@@ -1,7 +1,5 @@
 //! Logs delivery results, one line per recipient and attempt.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use message::AddressDetail;
 use proto::v1;
 
@@ -54,9 +52,7 @@ fn reply(result: &v1::RecipientResult) -> String {
 
 /// Returns the seconds since a message arrived.
 fn seconds_since(arrived_ms: u64) -> f64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let now = now.map_or(0, |now| now.as_millis() as u64);
-    now.saturating_sub(arrived_ms) as f64 / 1000.0
+    util::clock::unix_ms().saturating_sub(arrived_ms) as f64 / 1000.0
 }
 
 #[cfg(test)]

@@ -2,6 +2,16 @@
 
 use std::net::IpAddr;
 
+/// A host that an IPv4-only node cannot reach.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{host} has only IPv6 addresses, and this node sends over IPv4 only: to use them, change \
+     spec.egress.ipFamily of its DeliveryPool or --ipv4-only"
+)]
+pub(crate) struct Ipv6OnlyHost {
+    host: String,
+}
+
 /// Returns the usable addresses of `host`. This relay's own addresses are kept for loop detection.
 ///
 /// # Errors
@@ -11,19 +21,18 @@ pub(crate) fn usable_addresses(
     ips: Vec<IpAddr>,
     ipv4_only: bool,
     is_own: impl Fn(IpAddr) -> bool,
-) -> Result<Vec<IpAddr>, String> {
+) -> Result<Vec<IpAddr>, Ipv6OnlyHost> {
     if !ipv4_only || ips.is_empty() {
         return Ok(ips);
     }
     let used = |ip: &IpAddr| ip.to_canonical().is_ipv4() || is_own(*ip);
     let left: Vec<IpAddr> = ips.into_iter().filter(used).collect();
-    match left.is_empty() {
-        true => Err(format!(
-            "{host} has only IPv6 addresses, and this node sends over IPv4 only: to use them, change spec.egress.ipFamily of its \
-             DeliveryPool or --ipv4-only"
-        )),
-        false => Ok(left),
+    if left.is_empty() {
+        return Err(Ipv6OnlyHost {
+            host: host.to_owned(),
+        });
     }
+    Ok(left)
 }
 
 #[cfg(test)]
@@ -43,7 +52,9 @@ mod tests {
         assert_eq!(left(&both, true), Ok(ips(&["192.0.2.1"])));
         assert_eq!(left(&["2001:db8::99"], true), Ok(ips(&["2001:db8::99"])));
         assert_eq!(left(&[], true), Ok(Vec::new()));
-        let why = left(&["2001:db8::1"], true).expect_err("the mail waits");
+        let why = left(&["2001:db8::1"], true)
+            .expect_err("the mail waits")
+            .to_string();
         assert!(why.starts_with("mx.test has only IPv6 addresses"), "{why}");
     }
 }

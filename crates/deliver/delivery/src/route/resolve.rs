@@ -160,7 +160,8 @@ pub(crate) async fn hops(
     let route = match via {
         RouteKey::Mx(destination) => match route::literal(destination) {
             Some(ip) => {
-                usable(destination, vec![ip]).map_err(NoRoute::temporary)?;
+                usable(destination, vec![ip])
+                    .map_err(|error| NoRoute::temporary(error.to_string()))?;
                 route::to_literal(destination, ip, port, |ip| own.matches(ip, port))
             }
             None => match mx(resolver, destination, dane).await.0 {
@@ -187,7 +188,7 @@ async fn resolve_mx_hosts(
     resolver: &Resolver,
     own: &OwnIdentity,
     port: u16,
-    usable: impl Fn(&str, Vec<IpAddr>) -> Result<Vec<IpAddr>, String>,
+    usable: impl Fn(&str, Vec<IpAddr>) -> Result<Vec<IpAddr>, family::Ipv6OnlyHost>,
 ) -> Result<Route, NoRoute> {
     let (domain, answer) = (route::ANY_DOMAIN, MxAnswer::Hosts(site.hosts.clone()));
     let route::Hosts { mut hosts, backup } =
@@ -202,7 +203,7 @@ async fn resolve_mx_hosts(
         let answer = match answer {
             AddressAnswer::Found(ips) => match usable(&host.host, ips) {
                 Ok(ips) => AddressAnswer::Found(ips),
-                Err(reason) => AddressAnswer::TempFail(reason),
+                Err(error) => AddressAnswer::TempFail(error.to_string()),
             },
             answer => answer,
         };
@@ -271,7 +272,7 @@ async fn resolve_configured(
     servers: &[SmartHost],
     smart_host: bool,
     resolver: &Resolver,
-    usable: impl Fn(&str, Vec<IpAddr>) -> Result<Vec<IpAddr>, String>,
+    usable: impl Fn(&str, Vec<IpAddr>) -> Result<Vec<IpAddr>, family::Ipv6OnlyHost>,
 ) -> Result<Route, NoRoute> {
     let ask = |server: &SmartHost| {
         let host = server.target.host.clone();
@@ -283,7 +284,7 @@ async fn resolve_configured(
         }
     };
     let asked = servers.iter().map(ask).collect::<FuturesOrdered<_>>();
-    let found: Vec<Result<Vec<IpAddr>, String>> = asked.collect().await;
+    let found: Vec<_> = asked.collect().await;
     let mut hosts: Vec<Vec<Hop>> = Vec::new();
     let mut reason = String::from("no server is declared");
     for (server, found) in servers.iter().zip(found) {
@@ -306,11 +307,17 @@ async fn resolve_configured(
             rewrites: server.rewrites.clone(),
             single_signature: server.single_signature,
         };
-        let usable = found.and_then(|ips| usable(host, ips));
-        let ips = usable.unwrap_or_else(|text| {
-            reason = text;
-            Vec::new()
-        });
+        let ips = match found.map(|ips| usable(host, ips)) {
+            Ok(Ok(ips)) => ips,
+            Ok(Err(error)) => {
+                reason = error.to_string();
+                Vec::new()
+            }
+            Err(error) => {
+                reason = error.to_string();
+                Vec::new()
+            }
+        };
         hosts.push(ips.into_iter().map(hop).collect());
     }
     let all_found = hosts.iter().all(|host| !host.is_empty());

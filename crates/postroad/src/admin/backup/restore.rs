@@ -6,11 +6,12 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use suppression::file::{self, Options};
+use util::clock::unix_ms;
 
 use super::archive::{self, ArchiveError, Contents, SUPPRESSIONS};
 use super::{connect, parts};
 use crate::admin::table::plain;
-use crate::admin::{new_file, now_ms, suppress};
+use crate::admin::{new_file, suppress};
 use crate::failure::Failure;
 use crate::settings::Restore;
 
@@ -137,13 +138,13 @@ async fn restore_suppressions(flags: &Restore, contents: &Contents) -> Result<()
         date_order: None,
         encoding: None,
     };
-    let found = file::import(csv, options).map_err(|text| fail(&text))?;
+    let found = file::import(csv, options).map_err(|error| fail(&error.to_string()))?;
     if let Some(row) = found.invalid.first() {
         return Err(fail(&format!(
             "{row}; unpack the file and use `postroad suppress import --skip-invalid`"
         )));
     }
-    let (total, now) = (found.entries.len(), now_ms());
+    let (total, now) = (found.entries.len(), unix_ms());
     let mut entries = found.entries;
     entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
     let imported = suppress::merge(&connect(&flags.connection)?, &mut entries).await?;

@@ -9,14 +9,15 @@ use std::path::Path;
 
 use rpc::QueueClient;
 use suppression::{Entry, Table, file};
+use util::clock::unix_ms;
 
 use super::archive::{
     self, Contents, ENTRY_BYTES_MAX, NODE_MARKER_FILES, SUPPRESSIONS, TOTAL_BYTES_MAX,
 };
 use super::{connect, parts};
 use crate::admin::progress::Progress;
+use crate::admin::suppress;
 use crate::admin::table::plain;
-use crate::admin::{now_ms, suppress};
 use crate::failure::Failure;
 use crate::input;
 use crate::settings::Backup;
@@ -190,7 +191,7 @@ fn write_atomically(path: &Path, contents: &Contents) -> io::Result<()> {
     let finish = || -> io::Result<()> {
         let total: usize = contents.values().map(Vec::len).sum();
         let mut progress = Progress::start("Compressing bytes", Some(total));
-        archive::write(&file, contents, now_ms(), |count| progress.advance(count))?;
+        archive::write(&file, contents, unix_ms(), |count| progress.advance(count))?;
         file.sync_all()?;
         archive::read(File::open(&temporary)?).map_err(io::Error::other)?;
         fs::rename(&temporary, path)

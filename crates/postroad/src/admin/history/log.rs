@@ -12,9 +12,9 @@ use rpc::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
 use super::accounts::AccountReader;
 use super::text::{detail, or_fallback, time};
 use super::{CATCH_UP_PAUSE, HOUR_MS, PAGE_EVENTS};
+use crate::admin::connect;
 use crate::admin::names::{self, Selection};
 use crate::admin::table::plain;
-use crate::admin::{connect, now_ms};
 use crate::failure::Failure;
 use crate::out;
 use crate::settings::Output;
@@ -41,7 +41,9 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
     };
     if by_account && !has_start {
         let end_ms = Some(filter.until_ms).filter(|&until_ms| until_ms > 0);
-        filter.since_ms = end_ms.unwrap_or_else(now_ms).saturating_sub(HOUR_MS);
+        filter.since_ms = end_ms
+            .unwrap_or_else(util::clock::unix_ms)
+            .saturating_sub(HOUR_MS);
         let since = time(filter.since_ms);
         eprintln!("these are the events since {since}; use --since for more");
     }

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use events::Filter;
+use util::clock::unix_ms;
 
-use super::now_ms;
 use crate::failure::Failure;
 use crate::settings::Moment;
 use crate::settings::history::Search;
@@ -37,7 +37,7 @@ pub fn filter(search: Search) -> Result<Filter, Failure> {
 
 /// Start and end in milliseconds; 0 leaves either open.
 pub fn time_span(since: Option<Moment>, until: Option<Moment>) -> Result<(u64, u64), Failure> {
-    let now = now_ms();
+    let now = unix_ms();
     let since_ms = since.map_or(0, |since| since.at_ms(now));
     let until_ms = until.map(|until| until.at_ms(now));
     if since_ms > now {

@@ -13,7 +13,6 @@ use tokio::process::Command;
 
 use super::cluster::{self, Cluster, OPERATOR_PODS, array, name};
 use super::{PROGRAM, redact};
-use crate::admin::now_ms;
 use crate::failure::Failure;
 use crate::settings::Bundle;
 
@@ -162,7 +161,7 @@ impl Collector<'_> {
         header.set_mode(0o600);
         header.set_uid(0);
         header.set_gid(0);
-        header.set_mtime(now_ms() / 1000);
+        header.set_mtime(util::clock::unix_seconds());
         let path = format!("postroad-bundle/{file}");
         self.archive.append_data(&mut header, path, text.as_bytes())
     }

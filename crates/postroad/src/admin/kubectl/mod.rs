@@ -129,9 +129,12 @@ impl Plugin {
             Some(token) => token,
             None => token::create(&cluster, &operator).await?,
         };
-        let mut gateway = Gateway::new(Gateway::NO_PORT, &relay, &token).map_err(Failure::Usage)?;
+        let mut gateway = Gateway::new(Gateway::NO_PORT, &relay, &token)
+            .map_err(|error| Failure::Usage(error.to_string()))?;
         if let Some(tenant) = &cluster.kube.as_tenant {
-            gateway.set_tenant(tenant).map_err(Failure::Usage)?;
+            gateway
+                .set_tenant(tenant)
+                .map_err(|error| Failure::Usage(error.to_string()))?;
         }
         let tunnel = Tunnel::open(&cluster, &operator).await?;
         gateway.set_port(tunnel.port);

@@ -8,11 +8,12 @@ use proto::v1::{ItemSummary, ShowResponse, ShownRecipient};
 use rpc::client::HISTORY_EVENTS_MAX;
 use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
+use util::clock::unix_ms;
 
 use crate::admin::history::timeline::Timeline;
 use crate::admin::item::{self, due_ms, number_of, reason, sender, tries};
 use crate::admin::table::{from_now, plain, size};
-use crate::admin::{connect, now_ms, print_json};
+use crate::admin::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{self, Output};
 
@@ -88,7 +89,7 @@ fn print_shown(message: Ulid, found: &ShowResponse) {
     if !found.finished.is_empty() {
         println!("finished: {}", plain(&found.finished));
     }
-    let now = now_ms();
+    let now = unix_ms();
     if let Some(first) = found.items.first() {
         println!("from     {}", sender(&first.return_path));
         println!("size     {}", size(first.size));

@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::try_join_all;
 use serde_json::{Value, json};
+use util::clock::unix_ms;
 use webhook::stored::{CURSOR_PREFIX, Cursor, DEAD_LETTER_PREFIX, OWNER_KEY, Owner, Shard};
 
+use crate::admin::print_json;
 use crate::admin::table::{plain, span, table};
-use crate::admin::{now_ms, print_json};
 use crate::failure::Failure;
 use crate::settings::Output;
 
@@ -80,7 +81,7 @@ pub async fn summaries(shards: &[Shard]) -> Result<BTreeMap<String, Summary>, Fa
                 .iter()
                 .filter(|letter| letter.key.starts_with(&prefix))
                 .count();
-            sink.add(cursor.value, owner.as_ref(), now_ms());
+            sink.add(cursor.value, owner.as_ref(), unix_ms());
         }
     }
     Ok(sinks)

@@ -13,10 +13,11 @@ use proto::v1::{DestinationSummary, ItemSummary, WhyRequest};
 use rpc::QueueClient;
 use serde_json::{Value, json};
 use suppression::{Entry, Table};
+use util::clock::unix_ms;
 
 use super::names::{self, Selection};
 use super::table::plain;
-use super::{connect, now_ms, print_json};
+use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::pacing::{Subject, Why};
 use crate::settings::{MessageSelector, Output};
@@ -108,7 +109,7 @@ async fn destination(
         Some(address) => suppressions(client, address, settings).await?,
         None => Vec::new(),
     };
-    let now = now_ms();
+    let now = unix_ms();
     if settings.output == Output::Json {
         let mut all = shown::to_json(&total, now);
         all["routes"] = routes.iter().map(|one| shown::to_json(one, now)).collect();
@@ -159,7 +160,7 @@ async fn message(
     let found = client.admin().show(named.message).await?;
     let (tenant, class) = (settings.tenant.as_deref(), settings.class.as_deref());
     let chosen = items::choose(&found, named, tenant, class)?;
-    let now = now_ms();
+    let now = unix_ms();
     let needs_query = |item: &ItemSummary| Stage::of_item(item, now).depends_on_provider();
     // A summary reads every destination of every shard, so all items share one.
     let queued = match chosen.iter().any(needs_query) {

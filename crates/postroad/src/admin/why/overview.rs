@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 use futures::{StreamExt, TryStreamExt, stream};
 use rpc::QueueClient;
 use serde_json::{Value, json};
+use util::clock::unix_ms;
 
 use super::finding::Finding;
 use super::{CONCURRENCY, domain, selection, shown};
 use crate::admin::table::{plain, table, truncate_text};
-use crate::admin::{names, now_ms, print_json};
+use crate::admin::{names, print_json};
 use crate::failure::Failure;
 use crate::settings::Output;
 use crate::settings::pacing::Why;
@@ -48,7 +49,7 @@ pub async fn run(client: &QueueClient, settings: &Why) -> Result<(), Failure> {
     let routes: Vec<Vec<Finding>> = questions.buffered(CONCURRENCY).try_collect().await?;
     let mut findings: Vec<Finding> = routes.into_iter().flatten().collect();
     findings.sort_by_key(|one| Reverse(one.waiting + one.held));
-    let (more, now) = (fullest.len().saturating_sub(DOMAINS_MAX), now_ms());
+    let (more, now) = (fullest.len().saturating_sub(DOMAINS_MAX), unix_ms());
     if settings.output == Output::Json {
         let all: Vec<Value> = findings.iter().map(|it| shown::to_json(it, now)).collect();
         print_json(&json!({ "destinations": all, "more": more }));

@@ -5,6 +5,7 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
+use util::clock::unix_ms;
 use web::{Page, Params, Tone};
 use webhook::stored::{Action, DeadLetter, Shard};
 
@@ -12,7 +13,7 @@ use crate::admin::sink::list::{Summary, summaries};
 use crate::admin::sink::{letters, send_request, send_request_to_all, shards_of};
 use crate::admin::table::span;
 use crate::console::Console;
-use crate::console::page::{now_ms, read, respond, shell_quote, status};
+use crate::console::page::{read, respond, shell_quote, status};
 use crate::console::reports::paging::paged;
 use crate::failure::Failure;
 use crate::settings::Moment;
@@ -154,7 +155,7 @@ fn form(name: &str, action: &str, fields: Markup) -> Markup {
 }
 
 fn letter_table(shown: &[DeadLetter]) -> Markup {
-    let now = now_ms();
+    let now = unix_ms();
     let rows = html! {
         @for letter in shown {
             tr {
@@ -198,7 +199,7 @@ fn action_of(form: &Params, now: u64) -> Result<Action, Failure> {
 }
 
 async fn perform(console: &Console, name: &str, form: &Params) -> Result<(), Failure> {
-    let action = action_of(form, now_ms())?;
+    let action = action_of(form, unix_ms())?;
     let (shards, _) = find(console, name).await?;
     match action {
         // `shards` is not empty, because the webhook was found in one.

@@ -7,12 +7,13 @@ use bytes::Bytes;
 use maud::{Markup, html};
 use suppression::file::{self, Options};
 use suppression::{Cause, DAY_MS, Entry, TEXT_BYTES_MAX, Table, clean_text, normalize_tenant};
+use util::clock::unix_ms;
 use web::{Page, Params, Tone};
 
 use crate::admin::suppress::{actor, merge, normalize, own_tenant, put_all};
 use crate::console::Console;
 use crate::console::domains::resources::blocking;
-use crate::console::page::{now_ms, respond, status};
+use crate::console::page::{respond, status};
 use crate::failure::Failure;
 use crate::settings::suppress::DAYS_MAX;
 
@@ -57,7 +58,7 @@ pub fn outcome(params: &Params) -> Markup {
 fn tenant_of(console: &Console, form: &Params) -> Result<String, Failure> {
     let own = own_tenant(&console.client);
     let name = own.as_deref().or(form.get("tenant")).unwrap_or("default");
-    normalize_tenant(name).map_err(Failure::Usage)
+    normalize_tenant(name).map_err(|error| Failure::Usage(error.to_string()))
 }
 
 fn tenant_field(console: &Console, form: &Params) -> Markup {
@@ -157,7 +158,7 @@ pub async fn add(State(console): State<Console>, body: Bytes) -> Response {
 }
 
 async fn try_add(console: &Console, form: &Params) -> Result<Response, Failure> {
-    let entry = entry_of(form, tenant_of(console, form)?, now_ms())?;
+    let entry = entry_of(form, tenant_of(console, form)?, unix_ms())?;
     put_all(&console.client, std::slice::from_ref(&entry)).await?;
     Ok(redirect("added", &entry.tenant, &entry.address))
 }
@@ -235,7 +236,8 @@ fn read_list(form: &Params, tenant: &str) -> Result<file::Import, Failure> {
         ..Options::default()
     };
     let text = form.all("list").next().unwrap_or_default();
-    let found = file::import(text.as_bytes(), options).map_err(Failure::Usage)?;
+    let found = file::import(text.as_bytes(), options)
+        .map_err(|error| Failure::Usage(error.to_string()))?;
     let domains = found.entries.iter().filter(|entry| entry.is_domain());
     let mut problems = found.warnings.clone();
     problems.extend(domains.map(|entry| format!("{} suppresses a whole domain", entry.address)));
@@ -261,7 +263,7 @@ async fn try_import(console: &Console, form: &Params) -> Result<Response, Failur
     let tenant = tenant_of(console, form)?;
     let input = (form.clone(), tenant.clone());
     let found = blocking(move || read_list(&input.0, &input.1)).await?;
-    let (total, invalid, now) = (found.entries.len(), found.invalid.len(), now_ms());
+    let (total, invalid, now) = (found.entries.len(), found.invalid.len(), unix_ms());
     let mut entries = found.entries;
     entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
     let imported = merge(&console.client, &mut entries).await?;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use events::{Counter, Dimension, DomainPartition, ReportQuery, Table};
 use foldhash::fast::RandomState;
+use util::clock::unix_ms;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::matrix::Matrix;
@@ -15,7 +16,7 @@ use super::source::{QueryError, failure};
 use crate::format::frame::Tag;
 use crate::format::rollup::{self, HOUR_MS, Label, Rollup, in_order, intern};
 use crate::format::segment::{SegmentFile, damaged};
-use crate::shard::{Shard, now_ms};
+use crate::shard::Shard;
 use crate::types::{Error, REPORT_ROWS_MAX};
 
 /// Tenant, class and hour of a row, as far as the report is grouped by them.
@@ -246,7 +247,7 @@ pub fn report(
     let (since_ms, until_ms) = (hours.start * HOUR_MS, hours.end.saturating_mul(HOUR_MS));
     let mut table = Table {
         since_ms,
-        until_ms: until_ms.min(now_ms()),
+        until_ms: until_ms.min(unix_ms()),
         ..Table::default()
     };
     let sum = sum_in_halves(shards, |half| {

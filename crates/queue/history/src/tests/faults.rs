@@ -172,8 +172,8 @@ fn retention_uses_given_time_and_tolerates_future_events() {
         store.statistics().events
     };
     let all = log.events.len() as u64;
-    assert_eq!(kept(now_ms() - 10 * DAY_MS, 1), all);
-    assert!(kept(now_ms() + 10 * DAY_MS, 2) < all);
+    assert_eq!(kept(unix_ms() - 10 * DAY_MS, 1), all);
+    assert!(kept(unix_ms() + 10 * DAY_MS, 2) < all);
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn retention_removes_the_oldest_events_and_tells_cursors() {
         let (directory, store) = filled(&log, 1, log.last);
         store.set_retention(retention);
         assert!(store.sync(TIMEOUT));
-        let since_ms = now_ms() - u64::from(retention.days) * DAY_MS;
+        let since_ms = unix_ms() - u64::from(retention.days) * DAY_MS;
         let table = store
             .report(
                 &[0],

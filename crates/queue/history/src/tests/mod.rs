@@ -16,10 +16,10 @@ use events::{
 use message::Ulid;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use util::clock::unix_ms;
 
 use crate::Store;
 use crate::format::rollup::{DAY_MS, HOUR_MS};
-use crate::shard::now_ms;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -83,7 +83,7 @@ fn detail(rng: &mut StdRng, kind: Kind) -> Detail {
 impl Log {
     fn new(seed: u64, shard: u32, last: u64) -> Self {
         let rng = &mut StdRng::seed_from_u64(seed * 256 + u64::from(shard));
-        let start_ms = (now_ms() / DAY_MS - 3) * DAY_MS;
+        let start_ms = (unix_ms() / DAY_MS - 3) * DAY_MS;
         let mut events = Vec::new();
         for index in 1..=last {
             let time_ms = start_ms + (index - 1) * 3 * DAY_MS / last;

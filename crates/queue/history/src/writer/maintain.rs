@@ -4,11 +4,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use util::clock::unix_ms;
+
 use super::Writer;
 use crate::format::export::Floor;
 use crate::format::rollup::HOUR_MS;
 use crate::format::segment::{Builder, Segment, is_damage};
-use crate::shard::now_ms;
 
 /// Target size of a merged segment in bytes. Larger segments speed up reports, but merging is done
 /// in memory and delays syncs.
@@ -56,7 +57,7 @@ fn first_with_time(segments: &[Arc<Segment>], future_ms: u64) -> Option<(&Arc<Se
 impl Writer {
     pub(super) fn maintain(&mut self) {
         self.maintained = Instant::now();
-        let old_ms = now_ms().saturating_sub(TAIL_AGE_MAX.as_millis() as u64);
+        let old_ms = unix_ms().saturating_sub(TAIL_AGE_MAX.as_millis() as u64);
         for shard in self.shared.all() {
             if shard.tail_span().is_some_and(|span| span.since_ms < old_ms) {
                 self.seal(shard.number);
@@ -71,7 +72,7 @@ impl Writer {
     /// Deletes the oldest segments until both limits hold.
     pub(super) fn expire(&mut self) {
         let cutoff_ms = self.shared.cutoff_ms();
-        let future_ms = now_ms() + HOUR_MS;
+        let future_ms = unix_ms() + HOUR_MS;
         let budget = self
             .retention
             .max_bytes

@@ -175,7 +175,7 @@ impl history_server::History for History {
     async fn report(&self, request: Request<v1::ReportRequest>) -> Answer<v1::ReportResponse> {
         let (request, tenant) = authorize(request)?;
         let mut query = ReportQuery::try_from(request.query.unwrap_or_default())
-            .map_err(Status::invalid_argument)?;
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         query.tenant = tenant.or(query.tenant);
         if query.by.len() > Dimension::ALL.len() {
             return Err(Status::invalid_argument(

@@ -1,7 +1,7 @@
 //! The history's background work.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use history::Statistics;
 use proto::v1;
@@ -35,9 +35,7 @@ impl History {
             let mut clock = RetentionClock::new(self.last_ms, Instant::now());
             loop {
                 if let Ok(store) = self.store() {
-                    let wall_ms = UNIX_EPOCH
-                        .elapsed()
-                        .map_or(0, |time| time.as_millis() as u64);
+                    let wall_ms = util::clock::unix_ms();
                     store.set_retention_time(clock.time_ms(wall_ms, Instant::now()));
                 }
                 let bytes = self

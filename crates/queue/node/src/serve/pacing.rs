@@ -11,9 +11,9 @@ use rpc::grpc::pacing_server::Pacing;
 use rpc::{Permission, require};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
+use util::clock::unix_ms;
 
 use super::admin::await_response;
-use super::reserve::unix_ms;
 use super::{ResponseStream, Services};
 use crate::allocation::{Event, pauses};
 use crate::event::{PutCall, StateEvent};
@@ -132,7 +132,7 @@ impl Services {
                 put
             }
             Err(refusal) => {
-                response.refusal = refusal;
+                response.refusal = refusal.to_string();
                 None
             }
         };

@@ -11,6 +11,7 @@ use replica::wire::config::put_from_request;
 use resource::document::{RESERVED_RECIPIENTS, sha256};
 use tokio::sync::oneshot;
 use tonic::Status;
+use util::clock::unix_ms;
 
 use super::Services;
 use super::admin::await_response;
@@ -127,11 +128,6 @@ fn plan_reservation(
         ..Default::default()
     };
     Ok((granted, put))
-}
-
-pub(super) fn unix_ms() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    since.map_or(0, |since| since.as_millis() as u64)
 }
 
 #[cfg(test)]

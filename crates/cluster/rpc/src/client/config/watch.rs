@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout_at};
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 
 use super::{FEATURE_LEVEL, stub};
-use crate::client::route::Channel;
+use crate::client::route::{Channel, ChannelError};
 use crate::client::{CALL_TIMEOUT, QueueClient, describe_status};
 use crate::outage::Outage;
 use proto::v1::{
@@ -101,9 +101,9 @@ impl ConfigStream {
                     }
                     return update;
                 }
-                Err(reason) => {
+                Err(error) => {
                     self.open = None;
-                    self.log_failure(&reason);
+                    self.log_failure(&error.to_string());
                     let jitter = rand::random_range(0.5..1.5);
                     tokio::time::sleep(self.backoff.mul_f64(jitter)).await;
                     self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
@@ -180,7 +180,7 @@ impl ConfigStream {
         }
     }
 
-    async fn connect(&mut self) -> Result<(), String> {
+    async fn connect(&mut self) -> Result<(), WatchError> {
         let address = match self.hint.take() {
             Some(address) => address,
             None => self.client.control_address(self.attempt),
@@ -196,12 +196,14 @@ impl ConfigStream {
         let opened = tokio::time::timeout(CALL_TIMEOUT, stub.watch_config(ask));
         let frames = match opened.await {
             Ok(Ok(frames)) => frames.into_inner(),
-            Ok(Err(status)) => return Err(format!("{address}: {}", describe_status(&status))),
+            Ok(Err(status)) => {
+                return Err(WatchError::Refused {
+                    address,
+                    status: Box::new(status),
+                });
+            }
             Err(_) => {
-                return Err(format!(
-                    "{address}: no answer for {} s",
-                    CALL_TIMEOUT.as_secs()
-                ));
+                return Err(WatchError::NoAnswer { address });
             }
         };
         self.ack_delivered = false;
@@ -218,29 +220,27 @@ impl ConfigStream {
 
     /// Reads one frame and returns an update if the frame completes one. An error describes why the
     /// stream ended.
-    async fn frame(&mut self) -> Result<Option<ConfigUpdate>, String> {
+    async fn frame(&mut self) -> Result<Option<ConfigUpdate>, WatchError> {
         let Some(open) = &mut self.open else {
-            return Err("it is not open".into());
+            return Err(WatchError::NotOpen);
         };
         let until = open.last_frame_at + HEARTBEAT_TIMEOUT;
         let frame = match timeout_at(until, open.frames.message()).await {
             Ok(Ok(Some(frame))) => frame,
-            Ok(Ok(None)) => return Err("the leader ended the stream".into()),
-            Ok(Err(status)) => return Err(describe_status(&status)),
+            Ok(Ok(None)) => return Err(WatchError::Ended),
+            Ok(Err(status)) => return Err(WatchError::Broken(Box::new(status))),
             Err(_) => {
-                return Err(format!(
-                    "the leader said nothing for {} s",
-                    HEARTBEAT_TIMEOUT.as_secs()
-                ));
+                return Err(WatchError::HeartbeatTimeout);
             }
         };
         open.last_frame_at = Instant::now();
         if let Some(not_leader) = frame.not_leader {
             let to = not_leader.leader_address;
-            let reason = "a node that was asked does not lead the control group";
             self.hint = (!to.is_empty()).then_some(to);
-            return Err(reason.into());
+            return Err(WatchError::NotLeader);
         }
+        // The leader sends a frame as soon as it adds `Synced`, so a frame completes at most one
+        // update.
         let mut ended = None;
         for what in frame.events.into_iter().filter_map(|event| event.what) {
             match what {
@@ -280,4 +280,28 @@ impl ConfigStream {
         }
         Ok(ended)
     }
+}
+
+/// Why the stream could not be opened, or ended.
+#[derive(Debug, thiserror::Error)]
+enum WatchError {
+    #[error(transparent)]
+    Channel(#[from] ChannelError),
+    #[error("{address}: {}", describe_status(status))]
+    Refused {
+        address: String,
+        status: Box<Status>,
+    },
+    #[error("{address}: no answer for {} s", CALL_TIMEOUT.as_secs())]
+    NoAnswer { address: String },
+    #[error("it is not open")]
+    NotOpen,
+    #[error("the leader ended the stream")]
+    Ended,
+    #[error("{}", describe_status(.0))]
+    Broken(Box<Status>),
+    #[error("the leader said nothing for {} s", HEARTBEAT_TIMEOUT.as_secs())]
+    HeartbeatTimeout,
+    #[error("a node that was asked does not lead the control group")]
+    NotLeader,
 }

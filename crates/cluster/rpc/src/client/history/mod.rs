@@ -148,7 +148,8 @@ impl HistoryClient {
         }
         let mut table = Table::default();
         for answer in try_join_all(calls).await? {
-            table.merge(Table::from_bytes(&answer.table).map_err(Failure::Declined)?);
+            let part = Table::from_bytes(&answer.table);
+            table.merge(part.map_err(|error| Failure::Declined(error.to_string()))?);
         }
         Ok(table)
     }

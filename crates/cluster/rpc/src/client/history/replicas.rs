@@ -47,7 +47,7 @@ impl HistoryClient {
     {
         let node = match self.client.inner.nodes.get(&address) {
             Ok(node) => node,
-            Err(reason) => return Err(Failure::Unavailable(address, reason)),
+            Err(error) => return Err(Failure::Unavailable(address, error.to_string())),
         };
         let stub =
             Stub::new(node.link.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);

@@ -440,8 +440,8 @@ impl Worker {
                         let bytes = editor.push(bytes, last);
                         connection.answer(Answer::Body { bytes, last });
                     }
-                    Err(text) => {
-                        stopped = Some(AbortReason::LocalError(text));
+                    Err(error) => {
+                        stopped = Some(AbortReason::LocalError(error.to_string()));
                         connection.answer(Answer::Abort);
                     }
                 },

@@ -153,7 +153,8 @@ impl Worker {
         hop: &Hop,
         at: &AttemptInfo,
     ) -> Result<(), AbortReason> {
-        body.check(work).map_err(AbortReason::LocalError)?;
+        body.check(work)
+            .map_err(|error| AbortReason::LocalError(error.to_string()))?;
         let if_lost = work.settle_request(0, 0, work.if_lost(hop, at));
         let mut stores = &*self.parts.outcomes;
         let passed = outcomes::pass_dot(&mut stores, work.item, if_lost, now());

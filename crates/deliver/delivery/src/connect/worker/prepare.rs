@@ -11,7 +11,7 @@ use super::Worker;
 use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::connect::connection::Connection;
 use crate::connect::null_sender;
-use crate::content::body::Body;
+use crate::content::body::{Body, BodyError};
 use crate::content::dkim;
 use crate::content::form::MessageForm;
 use crate::content::header_edit::{Editor, HeaderEdit};
@@ -44,7 +44,7 @@ impl Worker {
             never_reached: true,
             ..AttemptInfo::default().deferred(enhanced, text)
         };
-        let unread = |text: String| hold("4.3.0", &text);
+        let unread = |error: BodyError| hold("4.3.0", &error.to_string());
         let catalog = self
             .parts
             .configured
@@ -72,7 +72,8 @@ impl Worker {
         if signed.must_wait {
             return Err(hold("4.3.5", "dkim key missing"));
         }
-        let mut transaction = work.transaction(hop).map_err(|text| {
+        let mut transaction = work.transaction(hop).map_err(|error| {
+let text = error.to_string();
             let shown = self.parts.configured.log_addresses().redact(&text);
             tracing::error!(item = %work.item, text = %shown, "the queue's item cannot be sent; look at it with `postroad queue show`");
             AttemptInfo::default().deferred("4.3.0", &text)

@@ -7,7 +7,7 @@ mod link;
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use pacing::{Allocator, SHARE_LIFETIME};
 use proto::v1;
@@ -280,8 +280,7 @@ impl Pacer {
         let (parts, now) = (self.parts.clone(), now());
         self.last_response = answer.number;
         if let Some(restrictions) = answer.restrictions {
-            let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-            let unix_ms = since.map_or(0, |since| since.as_millis() as u64);
+            let unix_ms = util::clock::unix_ms();
             let pauses = parts.limits.rules().pauses();
             parts
                 .limits

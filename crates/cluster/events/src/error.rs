@@ -1,0 +1,27 @@
+//! The crate's errors.
+
+use crate::event::Event;
+
+/// Text or bytes that cannot be parsed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    /// The text is not an [`EventId`](crate::EventId).
+    #[error("{0:?} is not an event id; an id looks like 3-1207-0")]
+    EventId(String),
+    /// The text is not the name of a [`Dimension`](crate::Dimension).
+    #[error("a report cannot be grouped by {0:?}; use domain, tenant, class, day or hour")]
+    Dimension(String),
+    /// The bytes are not an encoded [`Table`](crate::Table).
+    #[error(
+        "the report is damaged or has an unknown format; use the same version of postroad as the \
+         queue nodes"
+    )]
+    Table,
+}
+
+/// An event for a recipient that the [`Ledger`](crate::Ledger) does not hold as queued.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[error("no queued recipient matches {event:?}")]
+pub struct UnmatchedEvent {
+    pub(crate) event: Box<Event>,
+}
