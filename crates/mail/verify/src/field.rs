@@ -1,6 +1,9 @@
 //! Writes the `Authentication-Results` field (RFC 8601), and detects incoming ones that claim this
 //! server's ID.
 
+use std::net::IpAddr;
+
+use crate::arc::ArcResult;
 use crate::spf::SpfResult;
 use crate::text::{self, NAME_BYTES_MAX};
 use crate::{Outcome, Results, UNDECIDED, UNKNOWN_CLIENT};
@@ -54,6 +57,7 @@ impl Results {
             out.property("header.a", dkim.algorithm.as_deref());
             out.property("header.b", dkim.signature.as_deref());
         }
+        out.arc(&self.arc, iprev.address);
         for dmarc in &self.dmarc {
             out.result("dmarc", dmarc.outcome, dmarc.reason.as_deref());
             if let Some(policy) = dmarc.policy {
@@ -89,6 +93,26 @@ impl Writer {
         let reason = spf.problem.as_ref().map(ToString::to_string);
         self.result("spf", spf.outcome, reason.as_deref());
         self.property(identity, Some(&spf.domain));
+    }
+
+    /// Writes the ARC result (RFC 8617 section 6), unless the message has no ARC fields.
+    fn arc(&mut self, arc: &ArcResult, client: IpAddr) {
+        match arc {
+            ArcResult::None => return,
+            ArcResult::Pass { sets, sealer } => {
+                self.result("arc", arc.outcome(), None);
+                self.word(&format!(
+                    "(i={sets} d={})",
+                    sanitize(sealer, NAME_BYTES_MAX)
+                ));
+            }
+            ArcResult::Fail(failure) => {
+                self.result("arc", arc.outcome(), Some(&failure.to_string()))
+            }
+        }
+        if !client.is_unspecified() {
+            self.property("smtp.remote-ip", Some(&client.to_string()));
+        }
     }
 
     fn property(&mut self, name: &str, text: Option<&str>) {

@@ -1,17 +1,16 @@
-//! Authenticates inbound mail with SPF, DKIM, DMARC, reverse DNS and DNS block lists.
+//! Authenticates inbound mail with SPF, DKIM, ARC, DMARC, reverse DNS and DNS block lists, and
+//! signs outbound mail with DKIM.
 //!
 //! A [`Verifier`] starts a [`Verification`] at MAIL. It consumes the header block and then the body
 //! in chunks, and yields [`Results`], which can be formatted as an `Authentication-Results` field.
 //! Lookups run while the content arrives. DNS failures give [`Outcome::TempError`] and never cause
 //! a rejection.
 //!
-//! The `mail-auth` crate signs outbound mail but is not used for verification. It needs the whole
-//! message, while an edge holds only the header block. Its cache hooks are synchronous, so its
-//! lookups cannot go through [`dns::Resolver`]. It also takes the first of several SPF or DMARC
-//! records, where the standards require an error. The tests use it as an independent signer and
-//! compare DMARC results with it.
+//! The `mail-auth` crate computes DKIM signatures and validates ARC chains. It never queries the
+//! DNS itself. Where a module does not use it, the module's documentation gives the reason.
 
 mod alignment;
+pub mod arc;
 pub mod blocklist;
 pub mod dkim;
 pub mod dmarc;

@@ -1,6 +1,7 @@
 //! The combined authentication results of one message.
 
 use crate::Outcome;
+use crate::arc::ArcResult;
 use crate::dkim::DkimResult;
 use crate::dmarc::{DmarcResult, Policy};
 use crate::iprev::Iprev;
@@ -17,6 +18,8 @@ pub struct Results {
     pub mail_from: Option<SpfResult>,
     /// The signatures, in the order of the header; those beyond the limit share one last result.
     pub dkim: Vec<DkimResult>,
+    /// The ARC chain. It does not affect DMARC.
+    pub arc: ArcResult,
     /// One result per From domain, plus one if From is invalid. Sorted worst first, and never
     /// empty. Passes are omitted unless all domains pass.
     pub dmarc: Vec<DmarcResult>,

@@ -9,7 +9,9 @@ use dns::Resolver;
 use message::Mailbox;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::arc::ArcVerifier;
 use crate::dkim::DkimVerifier;
+use crate::dkim::body_hash::BodyHashers;
 use crate::dmarc::{AlignmentChecker, AuthorDomains, Discovery, DmarcResult};
 use crate::iprev::{self, Iprev};
 use crate::spf::{self, SpfError, SpfResult};
@@ -38,6 +40,8 @@ pub struct Verification {
     /// One policy lookup per author domain.
     policies: Vec<AbortOnDropHandle<AuthorLookup>>,
     signatures: DkimVerifier,
+    arc: ArcVerifier,
+    body: BodyHashers,
 }
 
 impl Verifier {
@@ -87,6 +91,8 @@ impl Verifier {
             authors: AuthorDomains::default(),
             policies: Vec::new(),
             signatures: DkimVerifier::default(),
+            arc: ArcVerifier::default(),
+            body: BodyHashers::default(),
         }
     }
 }
@@ -94,7 +100,7 @@ impl Verifier {
 impl Verification {
     /// Processes the header block as received, with or without the blank line, and starts key and
     /// policy lookups. Signature expiry is checked against `now_unix_seconds`. The block is not
-    /// retained.
+    /// retained, apart from the fields that an ARC chain signs.
     pub fn header(&mut self, block: &[u8], now_unix_seconds: u64) {
         let (resolver, limit) = (&self.verifier.resolver, self.verifier.deadline);
         let fields = header::fields(block);
@@ -110,19 +116,24 @@ impl Verification {
             AbortOnDropHandle::new(tokio::spawn(search))
         };
         self.policies = domains.iter().map(discover).collect();
-        self.signatures = DkimVerifier::begin(resolver, limit, &fields, domains, now_unix_seconds);
+        let body = &mut self.body;
+        self.signatures =
+            DkimVerifier::begin(resolver, limit, &fields, domains, now_unix_seconds, body);
+        self.arc = ArcVerifier::begin(resolver, limit, &fields, body);
     }
 
     /// Processes the next chunk of the body, without dot-stuffing.
     pub fn body(&mut self, piece: &[u8]) {
-        self.signatures.body(piece);
+        self.body.push(piece);
     }
 
     /// Completes the verification after the last chunk. Takes no longer than the deadline.
     pub async fn finish(self) -> Results {
         // Created first, so that its deadline includes the wait for the other lookups.
         let mut checker = AlignmentChecker::within(&self.verifier.resolver, self.verifier.deadline);
-        let dkim = self.signatures.finish().await;
+        let body = self.body.finish();
+        let dkim = self.signatures.finish(&body).await;
+        let arc = self.arc.finish(&body).await;
         let checked = match self.envelope {
             Some(task) => task.await.map_err(|_| LOOKUP_ABORTED),
             None => Err(UNKNOWN_CLIENT),
@@ -138,6 +149,7 @@ impl Verification {
             helo,
             mail_from,
             dkim,
+            arc,
             dmarc: self.authors.invalid_from_result().into_iter().collect(),
         };
         for (author, policy) in self.authors.domains.into_iter().zip(self.policies) {

@@ -3,6 +3,7 @@
 use rpc::QueueClient;
 
 use crate::attempt::DeliveryItem;
+use crate::content::body::BodyError;
 use crate::content::dkim;
 
 /// Returns whether the sender is an authorized client or the queue itself. Anyone can claim the
@@ -21,7 +22,7 @@ pub(crate) fn is_trusted(work: &DeliveryItem) -> bool {
 pub(crate) async fn domain(
     queue: &QueueClient,
     work: &DeliveryItem,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, BodyError> {
     let header = dkim::read_header(queue, work).await?;
     let author = header.and_then(|header| header.author_domain().ok());
     Ok(author.or_else(|| return_path_domain(work)))

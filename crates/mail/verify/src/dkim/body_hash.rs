@@ -1,16 +1,85 @@
-//! Streaming body canonicalization and hashing (RFC 6376 sections 3.4.3 and 3.4.4). One pass serves
-//! all signatures with the same canonicalization, whatever their `l=` lengths.
+//! Streaming body canonicalization and hashing (RFC 6376 sections 3.4.3 and 3.4.4), for signing,
+//! DKIM verification and ARC. One pass serves all signatures with the same canonicalization,
+//! whatever their `l=` lengths.
 
 use aws_lc_rs::digest::{Context, Digest, SHA256};
+use mail_auth::dkim::Canonicalization;
 use memchr::memchr;
 
-use super::signature::Canonicalization;
-
 /// Bytes buffered before hashing, because a hash call per line costs more than the copy.
-const GATHER_BYTES: usize = 8 * 1024;
+const BUFFER_BYTES: usize = 8 * 1024;
 
-/// The number of canonical body bytes covered (`None` for all), and their hash.
-pub(super) type PrefixHash = (Option<u64>, Digest);
+/// One hasher for each canonicalization that a message's signatures use.
+#[derive(Default)]
+pub(crate) struct BodyHashers(Vec<BodyHasher>);
+
+/// The result of [`BodyHashers`].
+pub(crate) struct BodyHashes(Vec<HashedBody>);
+
+/// How much of the body a matching hash covers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Coverage {
+    Whole,
+    Prefix,
+}
+
+impl BodyHashers {
+    /// Requests the hash of the first `length` canonical bytes, or of the whole body. Must be
+    /// called before the first chunk.
+    pub(crate) fn request(&mut self, form: Canonicalization, length: Option<u64>) {
+        let found = self.0.iter().position(|hasher| hasher.form == form);
+        let index = found.unwrap_or_else(|| {
+            self.0.push(BodyHasher::new(form));
+            self.0.len() - 1
+        });
+        let sink = &mut self.0[index].sink;
+        debug_assert!(sink.bytes_hashed == 0 && sink.buffer.is_empty());
+        sink.lengths.extend(length);
+        sink.lengths.sort_unstable_by(|a, b| b.cmp(a));
+    }
+
+    pub(crate) fn push(&mut self, chunk: &[u8]) {
+        for hasher in &mut self.0 {
+            hasher.push(chunk);
+        }
+    }
+
+    pub(crate) fn finish(self) -> BodyHashes {
+        BodyHashes(self.0.into_iter().map(BodyHasher::finish).collect())
+    }
+}
+
+impl BodyHashes {
+    /// Compares a requested hash with `expected`. Returns `None` if they differ.
+    pub(crate) fn check(
+        &self,
+        form: Canonicalization,
+        length: Option<u64>,
+        expected: &[u8],
+    ) -> Option<Coverage> {
+        let body = self.0.iter().find(|body| body.form == form)?;
+        // Some signers compute `l=` before canonicalization, so it can exceed the canonical length.
+        let (hash, coverage) = match length.filter(|length| *length < body.length) {
+            Some(length) => {
+                let (_, hash) = body.prefixes.iter().find(|(one, _)| *one == length)?;
+                (hash, Coverage::Prefix)
+            }
+            None => (&body.hash, Coverage::Whole),
+        };
+        (hash.as_ref() == expected).then_some(coverage)
+    }
+}
+
+/// The hashes of a body in one canonicalization.
+pub(super) struct HashedBody {
+    form: Canonicalization,
+    /// The hash of the whole canonical body.
+    pub(super) hash: Digest,
+    /// The length of the canonical body in bytes.
+    length: u64,
+    /// The hash of each requested prefix that the body is long enough for, by length.
+    prefixes: Vec<(u64, Digest)>,
+}
 
 /// Canonicalizes and hashes a body incrementally.
 pub(super) struct BodyHasher {
@@ -22,75 +91,71 @@ pub(super) struct BodyHasher {
     /// Whether the previous chunk ended with CR.
     cr: bool,
     /// Whether the body has any non-empty line.
-    any: bool,
+    has_content: bool,
     sink: Sink,
 }
 
+/// Hashes canonical bytes, and saves the hash at each requested prefix length.
 struct Sink {
     context: Context,
-    gathered: Vec<u8>,
-    /// Number of bytes hashed so far.
+    buffer: Vec<u8>,
     bytes_hashed: u64,
-    /// The lengths that are not reached yet, the shortest last.
+    /// The prefix lengths that are not reached yet, the shortest last.
     lengths: Vec<u64>,
-    hashed: Vec<PrefixHash>,
+    prefixes: Vec<(u64, Digest)>,
 }
 
 impl BodyHasher {
-    /// Creates a hasher for the whole body and for each prefix length in `lengths`.
-    pub(super) fn new(form: Canonicalization, mut lengths: Vec<u64>) -> BodyHasher {
-        lengths.sort_unstable_by(|a, b| b.cmp(a));
+    pub(super) fn new(form: Canonicalization) -> BodyHasher {
         BodyHasher {
             form,
             line_ends: 0,
             space: false,
             cr: false,
-            any: false,
+            has_content: false,
             sink: Sink {
                 context: Context::new(&SHA256),
-                gathered: Vec::new(),
+                buffer: Vec::with_capacity(BUFFER_BYTES),
                 bytes_hashed: 0,
-                lengths,
-                hashed: Vec::new(),
+                lengths: Vec::new(),
+                prefixes: Vec::new(),
             },
         }
     }
 
-    pub(super) fn form(&self) -> Canonicalization {
-        self.form
-    }
-
-    pub(super) fn push(&mut self, mut piece: &[u8]) {
-        while !piece.is_empty() {
+    pub(super) fn push(&mut self, mut chunk: &[u8]) {
+        while !chunk.is_empty() {
             if std::mem::take(&mut self.cr) {
-                if let Some(rest) = piece.strip_prefix(b"\n") {
+                if let Some(rest) = chunk.strip_prefix(b"\n") {
                     (self.line_ends, self.space) = (self.line_ends + 1, false);
-                    piece = rest;
+                    chunk = rest;
                     continue;
                 }
                 self.data(b"\r");
             }
-            let end = memchr(b'\r', piece);
-            self.within_line(&piece[..end.unwrap_or(piece.len())]);
+            let end = memchr(b'\r', chunk);
+            self.within_line(&chunk[..end.unwrap_or(chunk.len())]);
             self.cr = end.is_some();
-            piece = &piece[end.map_or(piece.len(), |end| end + 1)..];
+            chunk = &chunk[end.map_or(chunk.len(), |end| end + 1)..];
         }
     }
 
-    /// Returns the hash of each prefix length reached, followed by that of the whole body, and the
-    /// canonical body's length in bytes.
-    pub(super) fn finish(mut self) -> (Vec<PrefixHash>, u64) {
+    pub(super) fn finish(mut self) -> HashedBody {
         if self.cr {
             self.data(b"\r");
         }
         // An empty body canonicalizes to CRLF under simple, and to nothing under relaxed.
-        if self.any || self.form == Canonicalization::Simple {
+        if self.has_content || self.form == Canonicalization::Simple {
             self.sink.write(b"\r\n");
         }
         let mut sink = self.sink;
         sink.flush();
-        sink.hashed.push((None, sink.context.finish()));
-        (sink.hashed, sink.bytes_hashed)
+        HashedBody {
+            form: self.form,
+            hash: sink.context.finish(),
+            length: sink.bytes_hashed,
+            prefixes: sink.prefixes,
+        }
     }
 
     fn within_line(&mut self, text: &[u8]) {
@@ -125,36 +190,35 @@ impl BodyHasher {
         if std::mem::take(&mut self.space) {
             self.sink.write(b" ");
         }
-        self.any = true;
+        self.has_content = true;
         self.sink.write(text);
     }
 }
 
 impl Sink {
     fn write(&mut self, bytes: &[u8]) {
-        for part in bytes.chunks(GATHER_BYTES) {
-            if self.gathered.len() + part.len() > GATHER_BYTES {
+        for part in bytes.chunks(BUFFER_BYTES) {
+            if self.buffer.len() + part.len() > BUFFER_BYTES {
                 self.flush();
             }
-            self.gathered.extend_from_slice(part);
+            self.buffer.extend_from_slice(part);
         }
     }
 
     fn flush(&mut self) {
-        let mut rest = self.gathered.as_slice();
+        let mut rest = self.buffer.as_slice();
         while let Some(&length) = self.lengths.last() {
             let missing = usize::try_from(length - self.bytes_hashed).unwrap_or(usize::MAX);
             let Some((within, beyond)) = rest.split_at_checked(missing) else {
                 break;
             };
             self.context.update(within);
-            self.hashed
-                .push((Some(length), self.context.clone().finish()));
+            self.prefixes.push((length, self.context.clone().finish()));
             self.lengths.pop();
             (self.bytes_hashed, rest) = (length, beyond);
         }
         self.context.update(rest);
         self.bytes_hashed += rest.len() as u64;
-        self.gathered.clear();
+        self.buffer.clear();
     }
 }

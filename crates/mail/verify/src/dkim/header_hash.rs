@@ -1,10 +1,12 @@
-//! The hash over the fields that a signature covers (RFC 6376 section 3.7).
+//! Header canonicalization (RFC 6376 sections 3.4.1 and 3.4.2), and the hash over the fields that a
+//! signature covers (section 3.7).
 
 use std::collections::HashMap;
 
 use aws_lc_rs::digest::{Context, Digest, SHA256};
+use mail_auth::dkim::Canonicalization;
 
-use super::signature::{Canonicalization, Signature};
+use super::signature::Signature;
 use crate::header::Field;
 
 /// Header fields indexed by name, so that hashing does not search the header for each signed name.
@@ -80,16 +82,21 @@ impl<'a> FieldIndex<'a> {
     }
 }
 
-/// Replaces the contents of `out` with the canonical form of `field`, using `value` (RFC 6376
-/// sections 3.4.1 and 3.4.2).
+/// Replaces the contents of `out` with the canonical form of `field`, using `value`.
 fn canonical(field: &Field<'_>, value: &[u8], form: Canonicalization, out: &mut Vec<u8>) {
     out.clear();
-    if form == Canonicalization::Simple {
-        out.extend_from_slice(&field.raw[..field.raw.len() - field.value.len()]);
-        out.extend_from_slice(value);
-        return;
+    match form {
+        Canonicalization::Simple => {
+            out.extend_from_slice(&field.whole[..field.whole.len() - field.value.len()]);
+            out.extend_from_slice(value);
+        }
+        Canonicalization::Relaxed => append_relaxed(field.name, value, out),
     }
-    out.extend(field.name.iter().map(u8::to_ascii_lowercase));
+}
+
+/// Appends a field in relaxed form: unfolded, with whitespace collapsed and trimmed.
+pub(super) fn append_relaxed(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
+    out.extend(name.iter().map(u8::to_ascii_lowercase));
     out.push(b':');
     let words = value.split(|byte| matches!(byte, b' ' | b'\t'));
     // A line end within a field is followed by white space, so it ends a word.

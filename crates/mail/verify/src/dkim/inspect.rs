@@ -1,8 +1,8 @@
 //! Checks DKIM signatures offline, without their keys.
 
 use super::SIGNATURES_MAX;
-use super::body_hash::BodyHasher;
-use super::signature::{self, Signature};
+use super::body_hash::BodyHashers;
+use super::signature::{self, Signature, SignatureError};
 use crate::header;
 
 /// The result of checking one signature without DNS or a clock.
@@ -13,7 +13,7 @@ pub struct Inspection {
     /// The selector (`s=`).
     pub selector: Option<String>,
     /// Why the signature cannot pass with any key, if so.
-    pub fault: Option<&'static str>,
+    pub fault: Option<SignatureError>,
     /// The names in `h=`, in lower case.
     pub fields: Vec<String>,
     /// Whether `l=` allows text to be appended to the body.
@@ -33,28 +33,28 @@ pub fn inspect(block: &[u8], body: &[u8]) -> Vec<Inspection> {
             has_length_limit: false,
         };
         match signature {
-            Err((_, reason)) => inspection.fault = Some(reason),
+            Err(error) => inspection.fault = Some(error),
             Ok(signature) => {
                 let names = signature.fields.split(':');
                 inspection.fields = names.map(|name| name.trim_ascii().to_owned()).collect();
                 inspection.has_length_limit = signature.length.is_some();
                 if !body_matches(&signature, body) {
-                    inspection.fault = Some("the body was changed");
+                    inspection.fault = Some(SignatureError::BodyHashMismatch);
                 }
             }
         }
         inspection
     };
     let fields = header::fields(block).into_iter();
-    let signatures = fields.filter(|field| field.is("dkim-signature"));
+    let signatures = fields.filter(|field| field.is(b"dkim-signature"));
     signatures.take(SIGNATURES_MAX).map(inspect_one).collect()
 }
 
 fn body_matches(signature: &Signature, body: &[u8]) -> bool {
-    let mut hash = BodyHasher::new(signature.body_form, signature.length.into_iter().collect());
-    hash.push(body);
-    // The first hash is that of the first `l=` bytes, or of the whole body if it is shorter.
-    let (hashes, _) = hash.finish();
-    let first = hashes.first();
-    first.is_some_and(|(_, hash)| hash.as_ref() == signature.body_hash.as_slice())
+    let (form, length) = (signature.body_form, signature.length);
+    let mut hashers = BodyHashers::default();
+    hashers.request(form, length);
+    hashers.push(body);
+    let coverage = hashers.finish().check(form, length, &signature.body_hash);
+    coverage.is_some()
 }

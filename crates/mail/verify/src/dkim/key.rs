@@ -5,7 +5,7 @@ use aws_lc_rs::signature::{
     ED25519, RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY, UnparsedPublicKey,
 };
 
-use super::tags::{Tags, base64};
+use super::tags::{TagListError, Tags, base64};
 use crate::text::escaped;
 
 /// Minimum RSA key size in bits (RFC 8301 section 3.2).
@@ -16,7 +16,7 @@ const RSA_BITS_MAX: usize = 8192;
 const ED25519_BYTES: usize = 32;
 /// Maximum bytes of an unknown key type quoted in an error.
 const TYPE_BYTES_MAX: usize = 20;
-/// Tags of DER.
+// DER tags.
 const INTEGER: u8 = 0x02;
 const BIT_STRING: u8 = 0x03;
 const SEQUENCE: u8 = 0x30;
@@ -48,9 +48,15 @@ pub struct Key {
 /// Why a DKIM key record is unusable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyRecordError {
-    /// The tag list is malformed or lacks a required tag.
+    /// The tag list is malformed.
     #[error("the key record is not valid: {0}")]
-    Syntax(String),
+    Syntax(TagListError),
+    /// `v=` is present, but is not `DKIM1`.
+    #[error("the key record is not valid: its version is not DKIM1")]
+    UnknownVersion,
+    /// `p=` is absent.
+    #[error("the key record is not valid: it has no tag p")]
+    MissingKey,
     /// `p=` is empty.
     #[error("the key is revoked")]
     Revoked,
@@ -80,13 +86,12 @@ impl Key {
     /// # Errors
     /// Fails if the record cannot verify any signature.
     pub fn parse(record: &[u8]) -> Result<Key, KeyRecordError> {
-        let syntax = |what: &str| KeyRecordError::Syntax(what.to_owned());
         let text = String::from_utf8_lossy(record);
-        let tags = Tags::parse(&text).map_err(syntax)?;
+        let tags = Tags::parse(&text).map_err(KeyRecordError::Syntax)?;
         if tags.get("v").is_some_and(|version| version != "DKIM1") {
-            return Err(syntax("its version is not DKIM1"));
+            return Err(KeyRecordError::UnknownVersion);
         }
-        let data = match tags.get("p").ok_or_else(|| syntax("it has no tag p"))? {
+        let data = match tags.get("p").ok_or(KeyRecordError::MissingKey)? {
             "" => return Err(KeyRecordError::Revoked),
             data => base64(data).ok_or(KeyRecordError::Unreadable)?,
         };

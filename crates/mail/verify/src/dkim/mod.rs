@@ -1,11 +1,22 @@
-//! Streaming DKIM verification (RFC 6376 section 6).
+//! DKIM (RFC 6376): streaming verification here, and signing in [`sign`].
+//!
+//! `mail-auth` holds the private keys, computes signatures and formats their fields. The rest is
+//! implemented here, because version 0.13.3:
+//!
+//! - verifies only a message that is entirely in memory, and hashes the body once per signing key;
+//! - keeps trailing whitespace-only lines in a relaxed body, and applies `l=` to the raw body;
+//! - removes form feeds from relaxed header fields;
+//! - accepts malformed signatures and key records.
+//!
+//! `tests/suite/mail_auth_gaps.rs` demonstrates the last three, and fails when one is fixed.
 
-mod body_hash;
+pub(crate) mod body_hash;
 mod header_hash;
 mod inspect;
 mod key;
-mod signature;
-mod tags;
+pub mod sign;
+pub(crate) mod signature;
+pub(crate) mod tags;
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -17,11 +28,13 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::header::Field;
 use crate::text::shared_labels;
 use crate::{LOOKUP_ABORTED, Outcome, timeout_reason};
-use body_hash::{BodyHasher, PrefixHash};
+use body_hash::{BodyHashers, BodyHashes, Coverage};
 use header_hash::{FieldIndex, UnsignedFields};
 pub use inspect::{Inspection, inspect};
 pub use key::{Key, KeyRecordError, KeyType};
-use signature::{Canonicalization, Signature};
+use signature::Signature;
+pub use signature::SignatureError;
+pub use tags::TagListError;
 
 /// Maximum signatures verified per message; each costs a lookup and a pass over the header. Mail
 /// signed with two algorithms by a provider, a list and a forwarder has six. Signatures relevant to
@@ -29,7 +42,7 @@ use signature::{Canonicalization, Signature};
 pub const SIGNATURES_MAX: usize = 10;
 /// Maximum key records tried per selector. There should be only one (RFC 6376 section 3.6.2.2), but
 /// a key rotation may leave two.
-const KEYS_MAX: usize = 3;
+pub(crate) const KEYS_MAX: usize = 3;
 
 /// The verification result of one DKIM signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,6 +77,10 @@ impl DkimResult {
         (self.outcome, self.reason) = (outcome, Some(reason.into()));
         self
     }
+
+    fn with_error(self, error: SignatureError) -> DkimResult {
+        self.with_outcome(error.outcome(), error.to_string())
+    }
 }
 
 /// Verifies a message's DKIM signatures while its body streams in.
@@ -71,8 +88,6 @@ impl DkimResult {
 pub(crate) struct DkimVerifier {
     /// Each signature's result and remaining work, in header order.
     all: Vec<(DkimResult, Option<Pending>)>,
-    /// One hasher for each body canonicalization in use.
-    bodies: Vec<BodyHasher>,
 }
 
 struct Pending {
@@ -83,18 +98,19 @@ struct Pending {
 }
 
 impl DkimVerifier {
-    /// Hashes the header and starts the key lookups. `authors` are the From domains, and `now` is
-    /// in seconds since the Unix epoch.
+    /// Hashes the header, starts the key lookups and requests the body hashes from `body`.
+    /// `authors` are the From domains, and `now` is in seconds since the Unix epoch.
     pub(crate) fn begin(
         resolver: &Resolver,
         limit: Duration,
         fields: &[Field<'_>],
         authors: &[String],
         now: u64,
+        body: &mut BodyHashers,
     ) -> DkimVerifier {
         let (mut read, mut skipped) = (Vec::new(), 0);
         for (place, field) in fields.iter().enumerate() {
-            if !field.is("dkim-signature") {
+            if !field.is(b"dkim-signature") {
                 continue;
             }
             let (result, signature) = signature::read(field.value, now);
@@ -117,8 +133,9 @@ impl DkimVerifier {
         let index = FieldIndex::new(fields);
         for (_, place, result, signature) in read {
             signatures.all.push(match signature {
-                Err((outcome, reason)) => (result.with_outcome(outcome, reason), None),
+                Err(error) => (result.with_error(error), None),
                 Ok(signature) => {
+                    body.request(signature.body_form, signature.length);
                     let (header_hash, unsigned) = index.hash(&signature, place);
                     let pending = Pending {
                         records: look_up(resolver.clone(), signature.key_name.clone(), limit),
@@ -136,51 +153,22 @@ impl DkimVerifier {
             signatures.all.push((rest, None));
         }
         signatures
-            .bodies
-            .extend(signatures.body_hash(Canonicalization::Simple));
-        signatures
-            .bodies
-            .extend(signatures.body_hash(Canonicalization::Relaxed));
-        signatures
     }
 
-    fn body_hash(&self, form: Canonicalization) -> Option<BodyHasher> {
-        let pending = self.all.iter().filter_map(|(_, pending)| pending.as_ref());
-        let of_form = pending.filter(|pending| pending.signature.body_form == form);
-        let mut lengths = of_form.map(|pending| pending.signature.length).peekable();
-        lengths.peek()?;
-        Some(BodyHasher::new(form, lengths.flatten().collect()))
-    }
-
-    pub(crate) fn body(&mut self, piece: &[u8]) {
-        for body in &mut self.bodies {
-            body.push(piece);
-        }
-    }
-
-    pub(crate) async fn finish(self) -> Vec<DkimResult> {
-        let (mut simple, mut relaxed) = Default::default();
-        for body in self.bodies {
-            match body.form() {
-                Canonicalization::Simple => simple = body.finish(),
-                Canonicalization::Relaxed => relaxed = body.finish(),
-            }
-        }
+    pub(crate) async fn finish(self, body: &BodyHashes) -> Vec<DkimResult> {
         let mut results = Vec::with_capacity(self.all.len());
         for (result, pending) in self.all {
             results.push(match pending {
                 None => result,
-                Some(pending) => match pending.signature.body_form {
-                    Canonicalization::Simple => pending.verify(result, &simple).await,
-                    Canonicalization::Relaxed => pending.verify(result, &relaxed).await,
-                },
+                Some(pending) => pending.verify(result, body).await,
             });
         }
         results
     }
 }
 
-fn look_up(
+/// Starts looking up the key records at `name`.
+pub(crate) fn look_up(
     resolver: Resolver,
     name: String,
     limit: Duration,
@@ -192,20 +180,13 @@ fn look_up(
 }
 
 impl Pending {
-    async fn verify(
-        self,
-        mut result: DkimResult,
-        (hashes, body_length): &(Vec<PrefixHash>, u64),
-    ) -> DkimResult {
+    async fn verify(self, mut result: DkimResult, body: &BodyHashes) -> DkimResult {
         let signature = &self.signature;
-        // Some signers compute `l=` before canonicalization. If it covers the whole body, nothing
-        // is unsigned.
-        let covered = signature.length.filter(|length| length < body_length);
-        let hash = hashes.iter().find(|(length, _)| *length == covered);
         // Check the body first: a mismatch fails regardless of the key lookup.
-        if hash.is_none_or(|(_, hash)| hash.as_ref() != signature.body_hash.as_slice()) {
-            return result.with_outcome(Outcome::Fail, "the body was changed");
-        }
+        let coverage = body.check(signature.body_form, signature.length, &signature.body_hash);
+        let Some(coverage) = coverage else {
+            return result.with_error(SignatureError::BodyHashMismatch);
+        };
         let answer = self.records.await;
         let records = match answer.unwrap_or_else(|_| Answer::TempFail(LOOKUP_ABORTED.into())) {
             Answer::Found(records) => records,
@@ -230,11 +211,11 @@ impl Pending {
                     return result.with_outcome(Outcome::Policy, "a From field was added");
                 }
                 // RFC 6376 section 8.2: together these let an attacker replace all visible content.
-                Ok(_) if covered.is_some() && self.unsigned.structure => {
+                Ok(_) if coverage == Coverage::Prefix && self.unsigned.structure => {
                     let reason = "neither the end of the body nor its Content-Type is signed";
                     return result.with_outcome(Outcome::Policy, reason);
                 }
-                Ok(_) if covered.is_some() => {
+                Ok(_) if coverage == Coverage::Prefix => {
                     return result.with_outcome(Outcome::Pass, "the end of the body is not signed");
                 }
                 Ok(_) => {

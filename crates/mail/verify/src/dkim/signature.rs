@@ -1,6 +1,8 @@
 //! Parses DKIM-Signature fields (RFC 6376 sections 3.5 and 6.1.1).
 
-use super::tags::{Tags, base64};
+use mail_auth::dkim::Canonicalization;
+
+use super::tags::{TagListError, Tags, base64};
 use super::{DkimResult, KeyType};
 use crate::{Outcome, text};
 
@@ -10,13 +12,6 @@ const CLOCK_SKEW_SECONDS: u64 = 300;
 const SHOWN_CHARACTERS: usize = 8;
 /// Maximum bytes of an algorithm name quoted in results.
 const ALGORITHM_BYTES_MAX: usize = 32;
-
-/// A canonicalization algorithm (RFC 6376 section 3.4).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Canonicalization {
-    Simple,
-    Relaxed,
-}
 
 /// A well-formed signature whose key can be looked up.
 #[derive(Debug)]
@@ -36,16 +31,73 @@ pub(super) struct Signature {
     pub(super) data: Vec<u8>,
 }
 
-/// The outcome and reason for a signature that is rejected before the key lookup.
-pub(super) type Unusable = (Outcome, &'static str);
+/// Why a signature cannot pass with any key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SignatureError {
+    /// The tag list is malformed.
+    #[error(transparent)]
+    Syntax(#[from] TagListError),
+    /// One of `v=`, `a=`, `h=`, `bh=` and `b=` is absent.
+    #[error("a required tag is missing")]
+    MissingTag,
+    /// `l=`, `t=` or `x=` is not a number.
+    #[error("a number is not valid")]
+    InvalidNumber,
+    /// `bh=` or `b=` is not base64.
+    #[error("its base64 is not valid")]
+    InvalidBase64,
+    /// `v=` is not 1.
+    #[error("its version is unknown")]
+    UnknownVersion,
+    /// `a=` is `rsa-sha1`, which RFC 8301 section 3.1 forbids.
+    #[error("SHA-1 signatures are not accepted")]
+    Sha1,
+    /// `a=` has an unknown value.
+    #[error("its algorithm is unknown")]
+    UnknownAlgorithm,
+    /// `d=` or `s=` is absent or is not a DNS name.
+    #[error("it has no valid domain and selector")]
+    InvalidKeyName,
+    /// The domain of `i=` is neither `d=` nor a subdomain of it.
+    #[error("its identity is outside its domain")]
+    ForeignIdentity,
+    /// `h=` does not list From.
+    #[error("it does not cover From")]
+    FromNotSigned,
+    /// `q=` does not list `dns/txt`.
+    #[error("its key is not in the DNS")]
+    UnknownQueryMethod,
+    /// `c=` has an unknown value.
+    #[error("its canonicalization is unknown")]
+    UnknownCanonicalization,
+    /// `x=` is earlier than `t=`.
+    #[error("it expires before it was made")]
+    ExpiresBeforeCreation,
+    /// `x=` is in the past.
+    #[error("it has expired")]
+    Expired,
+    /// `bh=` does not match the body.
+    #[error("the body was changed")]
+    BodyHashMismatch,
+}
+
+impl SignatureError {
+    pub(super) fn outcome(self) -> Outcome {
+        match self {
+            Self::Sha1 | Self::ForeignIdentity | Self::FromNotSigned => Outcome::PermError,
+            Self::Expired | Self::BodyHashMismatch => Outcome::Fail,
+            _ => Outcome::Neutral,
+        }
+    }
+}
 
 /// Parses a signature field into its identifying tags, as far as they are readable, and the
 /// signature. `now` is in seconds since the Unix epoch.
-pub(super) fn read(value: &[u8], now: u64) -> (DkimResult, Result<Signature, Unusable>) {
+pub(super) fn read(value: &[u8], now: u64) -> (DkimResult, Result<Signature, SignatureError>) {
     let value = String::from_utf8_lossy(value);
     let tags = match Tags::parse(&value) {
         Ok(tags) => tags,
-        Err(reason) => return (DkimResult::unnamed(), Err((Outcome::Neutral, reason))),
+        Err(error) => return (DkimResult::unnamed(), Err(error.into())),
     };
     let start = |data: &str| {
         let packed = data.chars().filter(char::is_ascii_graphic);
@@ -64,39 +116,35 @@ pub(super) fn read(value: &[u8], now: u64) -> (DkimResult, Result<Signature, Unu
 }
 
 /// Normalizes a selector. Signers use characters in selectors that domains do not allow.
-fn selector(written: &str) -> Option<String> {
+pub(crate) fn selector(written: &str) -> Option<String> {
     let plain = written
         .bytes()
         .all(|byte| byte.is_ascii_graphic() && byte != b'\\');
-    match plain {
-        true => text::is_name(written).then(|| written.to_ascii_lowercase()),
-        false => text::domain(written),
+    if plain {
+        text::is_name(written).then(|| written.to_ascii_lowercase())
+    } else {
+        text::domain(written)
     }
 }
 
-fn signature(tags: &Tags<'_>, named: &DkimResult, now: u64) -> Result<Signature, Unusable> {
-    let unreadable = |reason: &'static str| (Outcome::Neutral, reason);
-    let required = |name: &str| {
-        tags.get(name)
-            .ok_or(unreadable("a required tag is missing"))
-    };
+fn signature(tags: &Tags<'_>, named: &DkimResult, now: u64) -> Result<Signature, SignatureError> {
+    let required = |name: &str| tags.get(name).ok_or(SignatureError::MissingTag);
     let number = |name: &str| {
-        let read = |digits| text::number(digits).ok_or(unreadable("a number is not valid"));
+        let read = |digits| text::number(digits).ok_or(SignatureError::InvalidNumber);
         tags.get(name).map(read).transpose()
     };
-    let decoded = |name: &str| base64(required(name)?).ok_or(unreadable("its base64 is not valid"));
+    let decoded = |name: &str| base64(required(name)?).ok_or(SignatureError::InvalidBase64);
     if required("v")? != "1" {
-        return Err(unreadable("its version is unknown"));
+        return Err(SignatureError::UnknownVersion);
     }
     let kind = match required("a")?.to_ascii_lowercase().as_str() {
         "rsa-sha256" => KeyType::Rsa,
         "ed25519-sha256" => KeyType::Ed25519,
-        // RFC 8301 section 3.1.
-        "rsa-sha1" => return Err((Outcome::PermError, "SHA-1 signatures are not accepted")),
-        _ => return Err(unreadable("its algorithm is unknown")),
+        "rsa-sha1" => return Err(SignatureError::Sha1),
+        _ => return Err(SignatureError::UnknownAlgorithm),
     };
     let (Some(domain), Some(selector)) = (&named.domain, &named.selector) else {
-        return Err(unreadable("it has no valid domain and selector"));
+        return Err(SignatureError::InvalidKeyName);
     };
     let identity = match tags.get("i") {
         Some(identity) => identity
@@ -105,20 +153,20 @@ fn signature(tags: &Tags<'_>, named: &DkimResult, now: u64) -> Result<Signature,
         None => Some(domain.clone()),
     };
     let identity = identity.filter(|identity| text::is_within(identity, domain));
-    let identity = identity.ok_or((Outcome::PermError, "its identity is outside its domain"))?;
+    let identity = identity.ok_or(SignatureError::ForeignIdentity)?;
     let fields = required("h")?.to_ascii_lowercase();
     if tags.lists("h", "from") != Some(true) {
-        return Err((Outcome::PermError, "it does not cover From"));
+        return Err(SignatureError::FromNotSigned);
     }
     if tags.lists("q", "dns/txt") == Some(false) {
-        return Err(unreadable("its key is not in the DNS"));
+        return Err(SignatureError::UnknownQueryMethod);
     }
     let forms = tags.get("c").unwrap_or("simple");
     let (header_form, body_form) = forms.split_once('/').unwrap_or((forms, "simple"));
     let form = |name: &str| match name.to_ascii_lowercase().as_str() {
         "simple" => Ok(Canonicalization::Simple),
         "relaxed" => Ok(Canonicalization::Relaxed),
-        _ => Err(unreadable("its canonicalization is unknown")),
+        _ => Err(SignatureError::UnknownCanonicalization),
     };
     let signature = Signature {
         kind,
@@ -132,9 +180,11 @@ fn signature(tags: &Tags<'_>, named: &DkimResult, now: u64) -> Result<Signature,
         data: decoded("b")?,
     };
     match (number("t")?, number("x")?) {
-        (Some(made), Some(ends)) if ends < made => Err(unreadable("it expires before it was made")),
-        (_, Some(ends)) if ends.saturating_add(CLOCK_SKEW_SECONDS) < now => {
-            Err((Outcome::Fail, "it has expired"))
+        (Some(created), Some(expires)) if expires < created => {
+            Err(SignatureError::ExpiresBeforeCreation)
+        }
+        (_, Some(expires)) if expires.saturating_add(CLOCK_SKEW_SECONDS) < now => {
+            Err(SignatureError::Expired)
         }
         _ => Ok(signature),
     }

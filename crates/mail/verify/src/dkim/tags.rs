@@ -5,24 +5,31 @@ use std::collections::HashMap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_PAD_INDIFFERENT;
 
-/// Values by name, without the white space around them.
-#[derive(Debug, Default)]
-pub(super) struct Tags<'a>(HashMap<&'a str, &'a str>);
+/// Why a tag list is malformed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TagListError {
+    /// A tag has no `=`.
+    #[error("a tag has no value")]
+    MissingValue,
+    /// A tag name is repeated, which invalidates the whole list.
+    #[error("a tag stands twice")]
+    Duplicate,
+}
+
+/// Trimmed tag values by name.
+#[derive(Debug)]
+pub(crate) struct Tags<'a>(HashMap<&'a str, &'a str>);
 
 impl<'a> Tags<'a> {
-    pub(super) fn parse(text: &'a str) -> Result<Tags<'a>, &'static str> {
-        let mut tags = Tags::default();
+    pub(crate) fn parse(text: &'a str) -> Result<Tags<'a>, TagListError> {
+        let mut tags = HashMap::new();
         for tag in text.split(';').filter(|tag| !tag.trim_ascii().is_empty()) {
-            let (name, value) = tag.split_once('=').ok_or("a tag has no value")?;
-            if tags
-                .0
-                .insert(name.trim_ascii(), value.trim_ascii())
-                .is_some()
-            {
-                return Err("a tag stands twice");
+            let (name, value) = tag.split_once('=').ok_or(TagListError::MissingValue)?;
+            if tags.insert(name.trim_ascii(), value.trim_ascii()).is_some() {
+                return Err(TagListError::Duplicate);
             }
         }
-        Ok(tags)
+        Ok(Tags(tags))
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&'a str> {

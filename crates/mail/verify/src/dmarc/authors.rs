@@ -25,7 +25,7 @@ pub(crate) struct AuthorDomains {
 impl AuthorDomains {
     pub(crate) fn from_fields(fields: &[Field<'_>]) -> AuthorDomains {
         let mut authors = AuthorDomains::default();
-        for field in fields.iter().filter(|field| field.is("from")) {
+        for field in fields.iter().filter(|field| field.is(b"from")) {
             authors.fields += 1;
             authors.read(field.value);
         }

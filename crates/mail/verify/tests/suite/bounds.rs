@@ -112,7 +112,7 @@ async fn the_longest_field_is_within_its_limit() {
 }
 
 /// Returns `text` with a few bytes randomly replaced, removed or inserted.
-fn damaged(text: &str, random: &mut SmallRng) -> Vec<u8> {
+pub fn damaged(text: &str, random: &mut SmallRng) -> Vec<u8> {
     const SIGNS: &[u8] = b" \t\r\n;=:/%{}()\"\\<>@.,-019r\0\xc3\xbc\xff";
     let mut bytes = text.as_bytes().to_vec();
     for _ in 0..random.random_range(0..4) {

@@ -28,13 +28,14 @@ pub fn assert_well_formed(results: &Results) {
             "{field}"
         );
     }
+    let arc = usize::from(results.arc != verify::arc::ArcResult::None);
     let (spf, dkim) = (
         1 + results.mail_from.iter().count(),
         results.dkim.len().max(1),
     );
     assert_eq!(
         field.matches(';').count(),
-        1 + spf + dkim + results.dmarc.len(),
+        1 + spf + dkim + arc + results.dmarc.len(),
         "{field}"
     );
     assert_eq!(field.matches("dkim=").count(), dkim, "{field}");

@@ -24,23 +24,23 @@ pub const NOW: u64 = 1_800_000_000;
 pub const MESSAGE: &str = "From: Shop <news@shop.example>\r\nTo: ann@home.example\r\nSubject: Your order\r\n\
     Content-Transfer-Encoding: 8bit\r\n\r\nDear Ann,\r\n\r\nit is  on its way. \r\nGr\u{fc}\u{df}e\r\n";
 
-static RSA: LazyLock<Vec<u8>> = LazyLock::new(|| {
+pub static RSA: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let der: Pkcs8V1Der<'_> = KeyPair::generate(KeySize::Rsa2048)
         .unwrap()
         .as_der()
         .unwrap();
     der.as_ref().to_vec()
 });
-static ED25519: LazyLock<Vec<u8>> = LazyLock::new(|| Ed25519Key::generate_pkcs8().unwrap());
+pub static ED25519: LazyLock<Vec<u8>> = LazyLock::new(|| Ed25519Key::generate_pkcs8().unwrap());
 
-fn rsa() -> RsaKey<Sha256> {
+pub fn rsa() -> RsaKey<Sha256> {
     RsaKey::<Sha256>::from_key_der(PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(
         RSA.as_slice(),
     )))
     .unwrap()
 }
 
-fn ed25519() -> Ed25519Key {
+pub fn ed25519() -> Ed25519Key {
     Ed25519Key::from_pkcs8_der(&ED25519).unwrap()
 }
 

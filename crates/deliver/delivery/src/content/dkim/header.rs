@@ -1,7 +1,6 @@
-//! Header parsing for DKIM: selects and canonicalizes the signed fields, and finds the From domain.
+//! Collects the header of a message that is to be signed, and finds its From domain.
 
 use std::borrow::Cow;
-use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use message::author;
@@ -9,44 +8,6 @@ use message::limits::HEADER_BYTES_MAX;
 
 use super::unsigned::Reason;
 use crate::content::header_edit::HeaderEdit;
-
-/// Fields that are oversigned, that is, listed once more than they occur (RFC 6376 section 8.15).
-/// Adding one later breaks the signature, so a reader cannot be shown a different From or Subject.
-const OVERSIGNED: [&str; 10] = [
-    "From",
-    "To",
-    "Cc",
-    "Subject",
-    "Reply-To",
-    "In-Reply-To",
-    "References",
-    "MIME-Version",
-    "Content-Type",
-    "Content-Transfer-Encoding",
-];
-/// Fields that are oversigned only if present. Relays add them when missing (RFC 6409 section 8;
-/// Postfix also does so for relayed mail), which would break a signature over their absence.
-const OVERSIGNED_IF_PRESENT: [&str; 2] = ["Date", "Message-ID"];
-/// Fields that are signed but not oversigned, because mailing lists may add them (RFC 6376 section
-/// 5.4.1). RFC 8058 section 4 requires signing the two unsubscribe fields. Feedback loops ignore
-/// the last three unless they are signed.
-const SIGNED: [&str; 12] = [
-    "Sender",
-    "List-Id",
-    "List-Help",
-    "List-Subscribe",
-    "List-Owner",
-    "List-Archive",
-    "List-Post",
-    "List-Unsubscribe",
-    "List-Unsubscribe-Post",
-    "Feedback-ID",
-    "CFBL-Address",
-    "CFBL-Feedback-ID",
-];
-/// Maximum instances of one signed field. A message with more is not ordinary mail and is sent
-/// unsigned.
-const INSTANCES_MAX: usize = 32;
 
 /// The header is malformed, so a verifier might parse it differently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,15 +60,10 @@ impl Header {
     pub(super) fn parse(block: Bytes) -> Result<Header, Malformed> {
         let mut fields = Vec::new();
         let mut start = 0;
-        while start < block.len() {
-            let end = field_end(&block, start);
-            let colon = memchr::memchr(b':', &block[start..end]).ok_or(Malformed)?;
-            let name = block[start..start + colon].trim_ascii_end();
-            // RFC 5322 section 2.2: printable ASCII without a colon.
-            if name.is_empty() || !name.iter().all(u8::is_ascii_graphic) {
-                return Err(Malformed);
-            }
-            fields.push((start..start + name.len(), start + colon + 1..end));
+        for field in message::header::fields(&block) {
+            let name = message::header::field_name(field.whole).ok_or(Malformed)?;
+            let end = start + field.whole.len();
+            fields.push((start..start + name.len(), end - field.value.len()..end));
             start = end;
         }
         Ok(Header { block, fields })
@@ -140,10 +96,9 @@ impl Header {
         &self.block[self.fields[field].1.clone()]
     }
 
-    /// Returns the indexes of the fields with this name, bottom-up as DKIM requires (RFC 6376
-    /// section 5.4.2).
+    /// Returns the indexes of the fields with this name.
     fn instances(&self, name: &str) -> Vec<usize> {
-        let all = (0..self.fields.len()).rev();
+        let all = 0..self.fields.len();
         all.filter(|at| self.name(*at).eq_ignore_ascii_case(name.as_bytes()))
             .collect()
     }
@@ -172,71 +127,10 @@ impl Header {
         all.pop().ok_or(Reason::NoAuthor)
     }
 
-    /// Returns the `h=` list and the corresponding fields in relaxed form (RFC 6376 section 3.4.2).
-    /// Omits `rewritten` fields, and signs `further` ones like [`SIGNED`]. Returns `None` if a
-    /// field has too many instances.
-    pub(super) fn signed_fields(
-        &self,
-        further: &[Arc<str>],
-        rewritten: &[Arc<str>],
-    ) -> Option<(Vec<String>, Vec<u8>)> {
-        let (mut names, mut text) = (Vec::new(), Vec::new());
-        let always = OVERSIGNED.into_iter().map(|name| (name, Some(1)));
-        let if_there = OVERSIGNED_IF_PRESENT.into_iter().map(|name| (name, None));
-        let never = SIGNED.into_iter().map(|name| (name, Some(0)));
-        let further = further.iter().map(|name| (&**name, Some(0)));
-        let mut done: Vec<&str> = rewritten.iter().map(|name| &**name).collect();
-        for (name, over) in always.chain(if_there).chain(never).chain(further) {
-            // A verifier takes a repeated name for a further instance of the field.
-            if done.iter().any(|one| one.eq_ignore_ascii_case(name)) {
-                continue;
-            }
-            done.push(name);
-            let instances = self.instances(name);
-            if instances.len() > INSTANCES_MAX {
-                return None;
-            }
-            let over = over.unwrap_or(usize::from(!instances.is_empty()));
-            let count = instances.len() + over;
-            names.extend(std::iter::repeat_n(name.to_owned(), count));
-            for field in instances {
-                append_relaxed(name, self.value(field), &mut text);
-            }
-        }
-        Some((names, text))
+    /// Returns each field's name and raw value, from top to bottom.
+    pub(super) fn fields(&self) -> impl DoubleEndedIterator<Item = (&[u8], &[u8])> + Clone {
+        (0..self.fields.len()).map(|field| (self.name(field), self.value(field)))
     }
-}
-
-/// Returns the offset just past the field at `start`, including continuation lines.
-fn field_end(block: &[u8], start: usize) -> usize {
-    for at in memchr::memchr_iter(b'\n', &block[start..]) {
-        let next = start + at + 1;
-        if !matches!(block.get(next), Some(b' ' | b'\t')) {
-            return next;
-        }
-    }
-    block.len()
-}
-
-/// Appends a field in relaxed form: unfolded, with whitespace collapsed and trimmed.
-fn append_relaxed(name: &str, value: &[u8], out: &mut Vec<u8>) {
-    out.extend(name.bytes().map(|byte| byte.to_ascii_lowercase()));
-    out.push(b':');
-    let start = out.len();
-    let mut space = false;
-    for byte in value {
-        match byte {
-            b' ' | b'\t' => space = true,
-            b'\r' | b'\n' => {}
-            byte => {
-                if std::mem::take(&mut space) && out.len() > start {
-                    out.push(b' ');
-                }
-                out.push(*byte);
-            }
-        }
-    }
-    out.extend_from_slice(b"\r\n");
 }
 
 #[cfg(test)]
@@ -279,71 +173,11 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_signed_bottom_up_and_oversigned() {
-        let header = header(
-            "Received: x\r\nTo: one\r\nFROM : a@b.example\r\nto:\r\n two\t three \r\nList-Id: l\r\nX: y\r\n",
-        );
-        let (names, text) = header.signed_fields(&[], &[]).unwrap();
-        let count = |name: &str| names.iter().filter(|n| *n == name).count();
-        assert_eq!((count("From"), count("To"), count("Cc")), (2, 3, 1));
-        assert_eq!((count("List-Id"), count("Sender"), count("X")), (1, 0, 0));
-        assert_eq!(
-            String::from_utf8(text).unwrap(),
-            "from:a@b.example\r\nto:two three\r\nto:one\r\nlist-id:l\r\n"
-        );
-    }
-
-    /// Postfix adds both fields if they are missing, and the signature must still verify.
-    #[test]
-    fn missing_date_and_message_id_are_not_oversigned() {
-        let count = |text: &str, name: &str| {
-            let (names, _) = header(text).signed_fields(&[], &[]).unwrap();
-            names.iter().filter(|n| *n == name).count()
-        };
-        let without = "From: a@b.example\r\n";
-        let with = "From: a@b.example\r\nDate: now\r\nMessage-ID: <1@b>\r\n";
-        for name in ["Date", "Message-ID"] {
-            assert_eq!((count(without, name), count(with, name)), (0, 2), "{name}");
-        }
-    }
-
-    #[test]
-    fn fields_rewritten_by_next_hop_are_not_signed() {
-        let header = header("From: a@b.example\r\nDate: now\r\nMessage-ID: <1@b>\r\n");
-        let (names, text) = header
-            .signed_fields(&[], &["date".into(), "Message-ID".into()])
-            .unwrap();
-        let has = |name: &str| names.iter().any(|one| one == name);
-        assert!(has("From") && !has("Date") && !has("Message-ID"));
-        assert_eq!(text, b"from:a@b.example\r\n");
-    }
-
-    #[test]
-    fn feedback_fields_and_further_ones_are_signed_once_where_present() {
-        let header = header(
-            "Subject: s\r\nFeedback-ID: f\r\nCFBL-Address: a\r\nCFBL-Feedback-ID: c\r\n\
-             X-Order: 1\r\nX-Theirs: 2\r\n",
-        );
-        let further = ["x-order", "X-Order", "SUBJECT", "X-Absent", "X-Theirs"].map(Arc::from);
-        let (names, text) = header
-            .signed_fields(&further, &["x-theirs".into()])
-            .unwrap();
-        let last = ["Feedback-ID", "CFBL-Address", "CFBL-Feedback-ID", "x-order"];
-        assert_eq!(names[names.len() - last.len()..], last);
-        assert_eq!(
-            String::from_utf8(text).unwrap(),
-            "subject:s\r\nfeedback-id:f\r\ncfbl-address:a\r\ncfbl-feedback-id:c\r\nx-order:1\r\n"
-        );
-    }
-
-    #[test]
     fn malformed_header_is_not_signed() {
         for text in ["no colon\r\n", ": x\r\n", "a b: x\r\n", " folded: x\r\n"] {
             let parsed = Header::parse(Bytes::copy_from_slice(text.as_bytes()));
             assert_eq!(parsed.err(), Some(Malformed), "{text}");
         }
-        let many = "To: x\r\n".repeat(INSTANCES_MAX + 1);
-        assert!(header(&many).signed_fields(&[], &[]).is_none());
     }
 
     #[test]

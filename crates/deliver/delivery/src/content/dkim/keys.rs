@@ -1,93 +1,13 @@
 //! DKIM signing keys by tenant and domain. Loading them is up to the caller.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
 
-use keys::{KeyAlgorithm, KeyError, PrivateKey};
-use mail_auth::common::crypto::{DkimKey, Ed25519Key, RsaKey, Sha256};
-use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
+use verify::dkim::sign::SigningKey;
 
 /// Maximum keys per domain: four named by a RelayDomain, or generated keys for both algorithms,
 /// doubled during rotation.
 const KEYS_MAX: usize = 4;
-
-/// A DKIM signing algorithm.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Algorithm {
-    /// rsa-sha256 (RFC 6376, RFC 8301), 2048 to 8192 bits.
-    Rsa,
-    /// ed25519-sha256 (RFC 8463).
-    Ed25519,
-}
-
-impl fmt::Display for Algorithm {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Algorithm::Rsa => "rsa",
-            Algorithm::Ed25519 => "ed25519",
-        })
-    }
-}
-
-/// A DKIM private key and its selector.
-pub struct SigningKey {
-    /// The record is at `<selector>._domainkey.<domain>`.
-    pub selector: String,
-    key: DkimKey,
-}
-
-impl SigningKey {
-    /// Parses a PEM private key.
-    ///
-    /// # Errors
-    /// The input has no private key, or the key is unsuitable for DKIM.
-    pub fn from_pem(selector: impl Into<String>, pem: &[u8]) -> Result<SigningKey, KeyError> {
-        SigningKey::new(selector, &keys::private_key(pem)?)
-    }
-
-    /// Creates a signing key from a private key.
-    ///
-    /// # Errors
-    /// The key is unsuitable for DKIM.
-    pub fn new(selector: impl Into<String>, private: &PrivateKey) -> Result<SigningKey, KeyError> {
-        private.check_for_dkim()?;
-        let der = private.pkcs8();
-        // The library's error details about the key are deliberately dropped.
-        let key = match private.kind() {
-            KeyAlgorithm::Ed25519 => {
-                Ed25519Key::from_pkcs8_maybe_unchecked_der(der).map(DkimKey::Ed25519)
-            }
-            _ => {
-                let der = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(der));
-                RsaKey::<Sha256>::from_key_der(der).map(DkimKey::Rsa)
-            }
-        };
-        Ok(SigningKey {
-            selector: selector.into(),
-            key: key.map_err(|_| KeyError::Inconsistent)?,
-        })
-    }
-
-    /// Returns the key's algorithm.
-    pub fn algorithm(&self) -> Algorithm {
-        match self.key {
-            DkimKey::Rsa(_) => Algorithm::Rsa,
-            DkimKey::Ed25519(_) => Algorithm::Ed25519,
-        }
-    }
-
-    pub(super) fn key(&self) -> &DkimKey {
-        &self.key
-    }
-}
-
-/// Omits the private key.
-impl fmt::Debug for SigningKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ({})", self.selector, self.algorithm())
-    }
-}
 
 /// What to do with mail that should be signed when no key is usable (`outbound.dkim.onMissingKey`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

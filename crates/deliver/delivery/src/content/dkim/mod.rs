@@ -1,25 +1,15 @@
-//! Signatures at delivery (RFC 6376; Ed25519: RFC 8463): both algorithms, relaxed/relaxed, in front of the message. What next hops may not
-//! take in it is converted before that, once (`form.rs`).
-//! The signature covers the header as `header_edit.rs` changes it for a smart host.
-//! No other byte changes after signing.
+//! Decides whether a message gets DKIM signatures (RFC 6376) at delivery, and with which keys.
+//! [`verify::dkim::sign`] computes them.
 //!
-//! `d=` is the domain of the header From, and only if the message's tenant owned it when the message was accepted. A message is signed
-//! once, for all its items in this node's hand ([`Signatures`]); another node, or a later attempt, signs again. What a principal brought
-//! and leaves unsigned is counted and logged with the reason.
+//! Content that some next hops cannot accept is converted before signing (`form.rs`), and the
+//! signature covers the header as `header_edit` changes it for a smart host. No other byte changes
+//! after signing.
 //!
-//! ```text
-//! keys.rs    SigningKeys: whose mail is signed with what; fed from files (files.rs) or from the control group
-//! header.rs  which fields are signed, and whose domain answers       (pure)
-//! body.rs    the body in its relaxed form, piece by piece           (pure)
-//! sign.rs    the DKIM-Signature fields
-//! reading.rs reads the message that is signed
-//! unsigned.rs why a message has no signature
-//! ```
-//! mail-auth's own canonicalization of bodies is not used: that of 0.13.3 keeps empty lines at the end whose white space was
-//! taken away (RFC 6376 section 3.4.4), and it would read a message once for each key. It has no way either to sign a field's absence
-//! where one is present.
+//! `d=` is the From domain, provided that the message's tenant owned it when the message was
+//! accepted. A message is signed once for all items that this node has leased ([`Signatures`]);
+//! another node or a later attempt signs again. A submission that is sent unsigned is counted and
+//! logged with the reason.
 
-mod body;
 mod files;
 mod header;
 mod keys;
@@ -37,9 +27,12 @@ use proto::v1;
 use resource::{AcceptanceInfo, Catalog};
 use rpc::QueueClient;
 use tokio::sync::watch;
+use verify::dkim::sign::SignedFields;
+pub use verify::dkim::sign::{Algorithm, SigningKey};
 
-pub use self::keys::{Algorithm, MissingKey, SigningKey, SigningKeys};
+pub use self::keys::{MissingKey, SigningKeys};
 use crate::attempt::DeliveryItem;
+use crate::content::body::BodyError;
 use crate::content::form::MessageForm;
 use crate::content::header_edit::HeaderEdit;
 use crate::content::signature::{Signature, SigningResult};
@@ -101,7 +94,7 @@ impl Signatures {
         work: &DeliveryItem,
         edit: &HeaderEdit,
         rewritten: &RewrittenFields,
-    ) -> Result<SigningResult, String> {
+    ) -> Result<SigningResult, BodyError> {
         let keys = self.keys.borrow().clone();
         if keys.is_empty() {
             return Ok(SigningResult::default());
@@ -113,7 +106,6 @@ impl Signatures {
     }
 
     fn held(&self) -> MutexGuard<'_, SignatureTable> {
-        // Ignore poisoning: no update can panic halfway.
         self.held.lock()
     }
 }
@@ -125,7 +117,7 @@ impl Signatures {
 pub(crate) async fn read_header(
     queue: &QueueClient,
     work: &DeliveryItem,
-) -> Result<Option<Header>, String> {
+) -> Result<Option<Header>, BodyError> {
     let message = MessageReader::begin(queue, work, &MessageForm::Whole).await?;
     Ok(message.map(|message| message.header))
 }
@@ -138,7 +130,7 @@ async fn sign_message(
     keys: &SigningKeys,
     edit: &HeaderEdit,
     rewritten: &RewrittenFields,
-) -> Result<SigningResult, String> {
+) -> Result<SigningResult, BodyError> {
     let metadata = work.handout.message.as_ref();
     // Sign only authorized submissions and the queue's own DSNs. Anyone can put the tenant's domain
     // in From of an inbound message.
@@ -196,10 +188,8 @@ async fn sign_message(
         whole => whole,
     };
     let signed = whole.and_then(|whole| {
-        let fields = whole
-            .header
-            .edited(edit)?
-            .signed_fields(&keys.sign_headers, rewritten)?;
+        let header = whole.header.edited(edit)?;
+        let fields = SignedFields::select(header.fields(), &keys.sign_headers, rewritten).ok()?;
         Some((fields, whole))
     });
     let Some((fields, whole)) = signed else {
@@ -214,8 +204,8 @@ async fn sign_message(
     let signed = sign::fields(
         &domain,
         &keys.signing[..count],
-        fields,
-        whole.hash,
+        &fields,
+        &whole.hash,
         unix_seconds(),
     );
     Ok(match signed.selectors.is_empty() {

@@ -4,11 +4,11 @@
 use bytes::Bytes;
 use message::mime::{ContentScan, NextHopSupport};
 use rpc::QueueClient;
+use verify::dkim::sign::{BodyHash, BodyHasher};
 
 use super::header::{Header, HeaderScanner};
-use super::sign::BodyHash;
 use crate::attempt::DeliveryItem;
-use crate::content::body::Body;
+use crate::content::body::{Body, BodyError};
 use crate::content::form::{self, ConversionStats, MessageForm};
 
 /// A message whose header has been read.
@@ -34,7 +34,7 @@ impl MessageReader {
         queue: &QueueClient,
         work: &DeliveryItem,
         form: &MessageForm,
-    ) -> Result<Option<MessageReader>, String> {
+    ) -> Result<Option<MessageReader>, BodyError> {
         let mut message = Body::new(work, form);
         let mut scan = HeaderScanner::default();
         let mut last = false;
@@ -61,7 +61,7 @@ impl MessageReader {
     pub(super) async fn converted(
         queue: &QueueClient,
         work: &DeliveryItem,
-    ) -> Result<Option<HashedMessage>, String> {
+    ) -> Result<Option<HashedMessage>, BodyError> {
         let plan = form::plan(queue, work, NextHopSupport::default()).await?;
         let form = plan.map_or(MessageForm::Whole, |plan| {
             MessageForm::Converted(plan, ConversionStats::default())
@@ -78,7 +78,7 @@ impl MessageReader {
         self,
         queue: &QueueClient,
         work: &DeliveryItem,
-    ) -> Result<Option<HashedMessage>, String> {
+    ) -> Result<Option<HashedMessage>, BodyError> {
         let is_signed = message::mime::is_signed(self.header.block());
         let look = (!is_signed).then(ContentScan::default);
         self.read(queue, work, look).await
@@ -91,7 +91,7 @@ impl MessageReader {
         queue: &QueueClient,
         work: &DeliveryItem,
         mut look: Option<ContentScan>,
-    ) -> Result<Option<HashedMessage>, String> {
+    ) -> Result<Option<HashedMessage>, BodyError> {
         let mut needs_conversion = |bytes: &[u8]| {
             look.as_mut().is_some_and(|look| {
                 look.push(bytes);
@@ -101,13 +101,13 @@ impl MessageReader {
         if needs_conversion(self.header.block()) {
             return Ok(None);
         }
-        let mut hash = BodyHash::default();
+        let mut hasher = BodyHasher::default();
         let mut bytes = std::mem::take(&mut self.rest);
         loop {
             if needs_conversion(&bytes) {
                 return Ok(None);
             }
-            hash.update(&bytes);
+            hasher.update(&bytes);
             if self.last {
                 break;
             }
@@ -117,7 +117,7 @@ impl MessageReader {
         self.message.check(work)?;
         Ok(Some(HashedMessage {
             header: self.header,
-            hash,
+            hash: hasher.finish(),
             form: self.message.form(),
         }))
     }

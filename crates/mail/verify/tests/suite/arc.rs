@@ -1,0 +1,258 @@
+//! ARC validation of chains that are sealed in the test.
+
+use dns::Answer;
+use mail_auth::arc::{ArcSealer, Set};
+use mail_auth::common::crypto::{Sha256, SigningKey};
+use mail_auth::common::headers::{Header, HeaderWriter};
+use mail_auth::dkim::Canonicalization::{self, Relaxed, Simple};
+use mail_auth::{ArcOutput, AuthenticatedMessage, AuthenticationResults, DkimResult};
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
+use verify::Outcome;
+use verify::arc::{ArcFailure, ArcResult, LOOKUPS_MAX};
+
+use crate::bounds::damaged;
+use crate::field::assert_well_formed;
+use crate::support::{
+    Fixture, MESSAGE, OTHER, SHOP, ed25519, ed25519_record, feed, ip, outcomes, rsa,
+};
+
+/// Adds an ARC set to `message`, given the sealer's verdict on the sets that it already has.
+fn seal_with(
+    key: impl SigningKey<Hasher = Sha256>,
+    (selector, domain): (&str, &str),
+    form: Canonicalization,
+    verdict: DkimResult,
+    message: &str,
+) -> String {
+    fn borrowed<'a, T>(field: &'a Header<'a, T>) -> Header<'a, &'a T> {
+        Header {
+            name: field.name,
+            value: field.value,
+            header: &field.header,
+        }
+    }
+
+    let parsed = AuthenticatedMessage::parse(message.as_bytes()).unwrap();
+    let mut chain = ArcOutput::default().with_result(verdict);
+    for (index, seal) in parsed.as_headers.iter().enumerate() {
+        chain = chain.with_set(Set {
+            seal: borrowed(seal),
+            signature: borrowed(&parsed.ams_headers[index]),
+            results: borrowed(&parsed.aar_headers[index]),
+        });
+    }
+    let sealer = ArcSealer::from_key(key)
+        .domain(domain)
+        .selector(selector)
+        .headers(["From", "To", "Subject", "DKIM-Signature"])
+        .body_canonicalization(form);
+    let results = AuthenticationResults::new(domain);
+    sealer.seal(&parsed, &results, &chain).unwrap().to_header() + message
+}
+
+/// Adds an ARC set by `list.example`.
+fn seal(message: &str) -> String {
+    seal_with(
+        rsa(),
+        ("rsa", "list.example"),
+        Relaxed,
+        DkimResult::Pass,
+        message,
+    )
+}
+
+/// Returns a message that its author's domain sealed, and that a list changed and sealed again.
+fn two_hops() -> String {
+    let first = seal_with(
+        ed25519(),
+        ("ed", "shop.example"),
+        Simple,
+        DkimResult::None,
+        &SHOP.sign(MESSAGE),
+    );
+    seal(&(first.replace("Subject: ", "Subject: [list] ") + "-- \r\nThe list\r\n"))
+}
+
+fn pass(sets: usize, sealer: &str) -> ArcResult {
+    ArcResult::Pass {
+        sets,
+        sealer: sealer.into(),
+    }
+}
+
+#[tokio::test]
+async fn message_without_arc_fields_gets_no_arc_result() {
+    let results = Fixture::new().forwarded(&SHOP.sign(MESSAGE)).await;
+    assert_eq!(results.arc, ArcResult::None);
+    assert!(!results.field("mx.example").contains("\tarc="));
+}
+
+#[tokio::test]
+async fn intact_chain_passes_at_any_chunk_size() {
+    let world = Fixture::new();
+    let simple = seal_with(
+        ed25519(),
+        ("ed", "shop.example"),
+        Simple,
+        DkimResult::None,
+        &SHOP.sign(MESSAGE),
+    );
+    for (message, expected) in [
+        (simple, pass(1, "shop.example")),
+        // Relaxed canonicalization drops trailing whitespace-only lines.
+        (seal(MESSAGE) + " \r\n", pass(1, "list.example")),
+        (
+            format!("Received: x\r\n{}", two_hops()),
+            pass(2, "list.example"),
+        ),
+    ] {
+        for chunk_size in [1, 7, usize::MAX] {
+            let begun = world.verifier.begin(ip(OTHER), "h", None);
+            assert_eq!(
+                feed(begun, message.as_bytes(), chunk_size).await.arc,
+                expected
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn arc_is_reported_but_does_not_change_the_disposition() {
+    let world = Fixture::new();
+    let results = world.forwarded(&two_hops()).await;
+    assert_well_formed(&results);
+    let field = results.field("mx.example");
+    let line = "\tarc=pass (i=2 d=list.example) smtp.remote-ip=198.51.100.7;\r\n";
+    assert!(field.contains(line), "{field}");
+    assert_eq!(outcomes(&results), [Outcome::Fail]);
+    assert!(results.refusal().is_some());
+
+    let results = world
+        .forwarded(&format!("ARC-Seal: x\r\n{}", SHOP.sign(MESSAGE)))
+        .await;
+    assert_well_formed(&results);
+    let field = results.field("mx.example");
+    assert!(
+        field.contains("\tarc=fail reason=\"the chain is malformed\""),
+        "{field}"
+    );
+    assert_eq!(results.dmarc().outcome, Outcome::Pass);
+}
+
+#[tokio::test]
+async fn tampering_fails_with_a_reason() {
+    use ArcFailure::*;
+
+    let (world, message) = (Fixture::new(), two_hops());
+    let (signature, results) = (
+        "ARC-Message-Signature: i=2;",
+        "ARC-Authentication-Results: i=1;",
+    );
+    for (from, to, expected) in [
+        ("Dear Ann", "Dear Bob", BodyHashMismatch),
+        ("Your order", "Your bill", BadSignature),
+        ("Your order", "Your or\x0cder", Malformed),
+        // Only the seals cover the results.
+        (results, &format!("{results} spf=pass;"), BadSignature),
+        ("ARC-Seal: i=2;", "ARC-Seal: i=2; t=1;", BadSignature),
+        ("ARC-Seal: i=2;", "ARC-Seal: i=2; i=2;", Malformed),
+        ("ARC-Seal: i=2;", "ARC-Seal: i=3;", Malformed),
+        ("ARC-Seal: i=1;", "X-Seal: i=1;", Malformed),
+        ("a=rsa-sha256", "a=rsa-sha1", Sha1),
+        ("s=rsa", "s=a..b", Malformed),
+        (signature, &format!("{signature} l=5;"), BodyLengthLimit),
+        (signature, &format!("{signature} x=5;"), Expired),
+    ] {
+        assert!(message.contains(from), "{from} in {message}");
+        let results = world.forwarded(&message.replacen(from, to, 1)).await;
+        assert_eq!(results.arc, ArcResult::Fail(expected), "{to}");
+    }
+    let broken = seal_with(
+        rsa(),
+        ("rsa", "list.example"),
+        Relaxed,
+        DkimResult::None,
+        &message,
+    );
+    assert_eq!(
+        world.forwarded(&broken).await.arc,
+        ArcResult::Fail(FailedEarlier)
+    );
+}
+
+#[tokio::test]
+async fn chain_fails_without_the_key_of_an_older_seal() {
+    let (world, message) = (Fixture::new(), two_hops());
+    let record = |text: String| Answer::Found(vec![text.into_bytes()]);
+    for (answer, expected) in [
+        (Answer::NoDomain, ArcFailure::NoKey),
+        (record("v=DKIM1; p=".into()), ArcFailure::NoKey),
+        (record(ed25519_record() + "; s=tlsrpt"), ArcFailure::NoKey),
+        (Answer::TempFail("SERVFAIL".into()), ArcFailure::Dns),
+    ] {
+        world.zone.set_txt("ed._domainkey.shop.example", answer);
+        assert_eq!(
+            world.forwarded(&message).await.arc,
+            ArcResult::Fail(expected)
+        );
+    }
+}
+
+#[tokio::test]
+async fn lookups_and_retained_bytes_are_bounded() {
+    let world = Fixture::new();
+    world.forwarded(MESSAGE).await;
+    let baseline = world.zone.questions();
+    let mut message = MESSAGE.to_owned();
+    for sets in 1..=LOOKUPS_MAX + 1 {
+        let selector = format!("s{sets}");
+        world.publish(
+            &format!("{selector}._domainkey.list.example"),
+            &[&ed25519_record()],
+        );
+        message = seal_with(
+            ed25519(),
+            (&selector, "list.example"),
+            Relaxed,
+            DkimResult::Pass,
+            &message,
+        );
+        let before = world.zone.questions();
+        let result = world.forwarded(&message).await.arc;
+        let expected = if sets <= LOOKUPS_MAX {
+            (pass(sets, "list.example"), sets)
+        } else {
+            (ArcResult::Fail(ArcFailure::TooLarge), 0)
+        };
+        assert_eq!(
+            (result, world.zone.questions() - before - baseline),
+            expected
+        );
+    }
+    let long = "x".repeat(70_000);
+    let unsigned = seal(&format!("X-Long: {long}\r\n{MESSAGE}"));
+    assert_eq!(
+        world.forwarded(&unsigned).await.arc,
+        pass(1, "list.example")
+    );
+    let signed = seal(&MESSAGE.replace("Your order", &long));
+    assert_eq!(
+        world.forwarded(&signed).await.arc,
+        ArcResult::Fail(ArcFailure::TooLarge)
+    );
+}
+
+#[tokio::test]
+async fn damaged_chains_give_results() {
+    let (world, message) = (Fixture::new(), two_hops());
+    let mut random = SmallRng::seed_from_u64(8617);
+    for _ in 0..1_000 {
+        let message = damaged(&message, &mut random);
+        let begun = world.verifier.begin(ip(OTHER), "h", None);
+        let results = feed(begun, &message, random.random_range(1..40)).await;
+        assert_well_formed(&results);
+        // A panic in the library would abort the task.
+        assert_ne!(results.arc, ArcResult::Fail(ArcFailure::Aborted));
+    }
+}

@@ -1,0 +1,120 @@
+//! Shows where `mail-auth` falls short for DKIM and ARC, which is why this crate has its own code.
+//! A test here fails when the library catches up; then use the library and delete that code.
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use mail_auth::common::crypto::{Algorithm, HashContext, HashImpl, Sha256};
+use mail_auth::common::parse::TxtRecordParser;
+use mail_auth::common::verify::DomainKey;
+use mail_auth::dkim::Canonicalization::Relaxed;
+use mail_auth::dkim::Signature;
+use mail_auth::dkim::canonicalize::BodyHasher;
+use verify::dkim::sign::SignedFields;
+use verify::dkim::{Key, KeyRecordError, SignatureError, TagListError, inspect};
+
+use crate::sign::{relaxed, sha256};
+use crate::support::{ed25519_record, rsa_record};
+
+const SIGNATURE: &str = "v=1; a=rsa-sha256; d=shop.example; s=rsa; h=from; bh=AAAA; b=AAAA";
+
+/// Returns the library's relaxed hash of `body`. A `length` of 0 means the whole body.
+fn library_body_hash(body: &[u8], length: u64) -> Vec<u8> {
+    let mut hasher = BodyHasher::new(Sha256::hasher(), Relaxed, length);
+    hasher.write(body);
+    hasher.finish().0.complete().as_ref().to_vec()
+}
+
+/// Returns our verdict on a signature, as far as it needs no key.
+fn our_verdict(signature: &str, body: &[u8]) -> Option<SignatureError> {
+    inspect(format!("DKIM-Signature: {signature}\r\n").as_bytes(), body)[0].fault
+}
+
+/// RFC 6376 section 3.4.4 strips whitespace first, and then the trailing empty lines.
+#[test]
+fn relaxed_body_keeps_trailing_whitespace_lines() {
+    let body = b"text\r\n \r\n";
+    assert_eq!(relaxed(body, 100), sha256(b"text\r\n"));
+    assert_eq!(library_body_hash(b"text \r\n\r\n", 0), sha256(b"text\r\n"));
+    assert_ne!(library_body_hash(body, 0), sha256(b"text\r\n"));
+}
+
+/// RFC 6376 section 3.5: `l=` counts bytes after canonicalization.
+#[test]
+fn body_length_applies_before_canonicalization() {
+    let (body, expected) = (b"a    b\r\nfooter\r\n", sha256(b"a b\r\n"));
+    let tags = format!("c=relaxed/relaxed; l=5; bh={}", STANDARD.encode(&expected));
+    assert_eq!(
+        our_verdict(&SIGNATURE.replace("bh=AAAA", &tags), body),
+        None
+    );
+    assert_ne!(library_body_hash(body, 5), expected);
+}
+
+/// RFC 6376 section 3.4.2 treats only spaces and tabs as whitespace. Other verifiers would
+/// reject the library's signature over such a field, and the library accepts an altered one.
+#[test]
+fn relaxed_header_drops_form_feeds() {
+    let header = [(&b"Subject"[..], &b" a \x0cb\r\n"[..])];
+    let ours = SignedFields::select(header.into_iter(), &[], &[]).unwrap();
+    assert_eq!(ours.canonical(), b"subject:a \x0cb\r\n");
+    let mut theirs = Vec::new();
+    Relaxed.canonicalize_headers(header.into_iter(), &mut theirs);
+    assert_eq!(theirs, b"subject:ab\r\n");
+}
+
+/// RFC 6376 sections 3.2 and 6.1.1.
+#[test]
+fn signature_parser_accepts_malformed_fields() {
+    for (from, to, expected) in [
+        ("v=1; ", "", SignatureError::MissingTag),
+        ("a=rsa-sha256; ", "", SignatureError::MissingTag),
+        (
+            "s=rsa",
+            "s=rsa; d=other.example",
+            TagListError::Duplicate.into(),
+        ),
+        ("b=AAAA", "b=AAAA; x=soon", SignatureError::InvalidNumber),
+        ("s=rsa", "s=rsa; q=http", SignatureError::UnknownQueryMethod),
+        ("h=from", "h=to", SignatureError::FromNotSigned),
+    ] {
+        let signature = SIGNATURE.replace(from, to);
+        assert_eq!(our_verdict(&signature, b""), Some(expected));
+        assert!(
+            Signature::parse(signature.as_bytes()).is_ok(),
+            "{signature}"
+        );
+    }
+}
+
+/// `l=0` signs none of the body, while a signature without `l=` signs all of it.
+#[test]
+fn signature_parser_loses_a_zero_body_length() {
+    let parse = |text: &str| Signature::parse(text.as_bytes()).unwrap();
+    assert_eq!(parse(&format!("l=0; {SIGNATURE}")), parse(SIGNATURE));
+}
+
+/// RFC 6376 section 3.6.1. `postroad doctor` reports these mistakes.
+#[test]
+fn key_parser_accepts_unusable_records() {
+    for (record, expected) in [
+        (rsa_record()[..111].to_owned(), KeyRecordError::Unreadable),
+        (rsa_record() + "; k=ed25519", KeyRecordError::Unreadable),
+        (rsa_record() + "; h=sha512", KeyRecordError::NoSha256),
+        (rsa_record() + "; s=tlsrpt", KeyRecordError::NotForMail),
+        (
+            ed25519_record() + "; k=rsa",
+            KeyRecordError::Syntax(TagListError::Duplicate),
+        ),
+    ] {
+        assert_eq!(Key::parse(record.as_bytes()), Err(expected));
+        assert!(DomainKey::parse(record.as_bytes()).is_ok(), "{record}");
+    }
+}
+
+/// RFC 8301 section 3.1 and RFC 6376 section 3.2 apply to ARC too.
+#[test]
+fn arc_parser_accepts_sha1_and_repeated_tags() {
+    let seal = b"i=1; a=rsa-sha1; cv=none; d=a.example; d=b.example; s=rsa; b=AAAA";
+    let parsed = mail_auth::arc::Seal::parse(seal).unwrap();
+    assert_eq!((parsed.a, &*parsed.d), (Algorithm::RsaSha1, "b.example"));
+}
