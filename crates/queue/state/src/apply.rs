@@ -1,10 +1,67 @@
-//! Applies one log entry: dispatches its command and holds the context shared by all transitions.
+//! Applies one log entry: dispatches its command to the state transitions, which are the methods of
+//! [`Shard`].
 
-use events::Event;
-use message::Ulid;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use crate::history::Recorder;
-use crate::{Command, Effect, LeaseSessionId, LogEntry, Rows, ShardState, Timestamp};
+use bytes::Bytes;
+use events::{Acceptance, Attempt, Detail, Event, EventId, Kind};
+use message::{Digest, Ulid};
+
+use crate::history::{Recorder, Subject, attempt, attempt_count};
+use crate::planted::{Mutation, opinion, planted};
+use crate::record_quota::{growth, tenant_of, usage, usage_key};
+use crate::records::{
+    RECORDS_EXPIRED_MAX, RECORDS_MAX, Record, RecordBatch, RecordChanges, RecordWrite,
+    RecordsOutcome,
+};
+use crate::{
+    Admin, AdminAction, AdminOutcome, Append, Command, DestinationCounts, DueKey, Effect,
+    ExpressGrant, Extent, Finished, ForgetKey, GrantBatch, InFlight, Item, ItemFacts, ItemId,
+    ItemState, ItemTimer, KeptItem, LeaseBatch, LeaseSession, LeaseSessionId, LeaseToken, LogEntry,
+    Message, MessageFacts, MessageOutcome, MessageReport, OpenSession, PendingAction, PendingDsn,
+    Recipient, RecipientId, RecipientResult, Report, ReportedItem, Rows, SettleItem, SettleOutcome,
+    ShardState, TimerKey, Timestamp, Upload, Verdict, version,
+};
+
+/// How long a finished message's ID is retained after its Append, in ms of cluster time. An edge
+/// retries an ID for 120 s; the rest is margin for a stalled client.
+pub const DEDUPE_MS: u64 = 30 * 60 * 1000;
+
+/// Maximum `finished` rows swept per log entry. An entry appends one message, so this keeps up
+/// easily.
+const SWEEP_ROWS_MAX: usize = 16;
+
+/// Delay before the next sweep after it reaches an unexpired row, in ms. Rows are removed in
+/// batches, not at their exact expiry.
+const SWEEP_PAUSE_MS: u64 = 1000;
+
+/// Maximum lag between a message's ULID time and its Append for the ULID-ordered sweep to wait for
+/// it, in ms. Older IDs (such as an upload that took hours) go through `forgets`, so that they
+/// cannot block the sweep.
+const SWEEP_WAIT_MS: u64 = 2 * 60 * 1000;
+
+/// Idle timeout of an upload, in ms of cluster time. An edge sends a chunk at least every two
+/// minutes.
+pub const UPLOAD_IDLE_MS: u64 = 10 * 60 * 1000;
+
+/// Maximum chunks per message. Allows 50 MiB in 1 MiB chunks, plus short chunks from a slow client.
+/// The message's row lists every chunk.
+pub const CHUNKS_MAX: usize = 256;
+
+/// Consecutive leases that may end without a result before the item is held for review. Such a
+/// message probably crashes the delivery node.
+pub const LOST_ATTEMPTS_MAX: u32 = 5;
+
+/// Rows per table range read.
+const PAGE_ROWS: usize = 256;
+
+/// Fallback retry delay for a settle without a retry time, in ms. A leader always sets one.
+const DEFAULT_RETRY_MS: u64 = 5 * 60 * 1000;
+
+/// How long a DSN waits for more recipients after the first one ends, in ms. Most rejections arrive
+/// within seconds, and a 30 s delay is harmless.
+pub const DSN_BATCH_DELAY_MS: u64 = 30_000;
 
 /// Applies the entry at `index`.
 ///
@@ -25,43 +82,19 @@ pub fn apply_with_events(
     apply_entry(rows, index, facts, Some(Recorder::new(shard, events)))
 }
 
-fn apply_entry(
-    rows: &mut impl Rows,
-    index: u64,
-    facts: &LogEntry,
-    recorder: Option<Recorder<'_>>,
-) -> Vec<Effect> {
-    let mut state = rows.shard();
-    // Cluster time is monotonic, regardless of what a leader wrote.
-    state.time = state.time.max(facts.time);
-    let mut shard = Shard {
-        rows,
-        index,
-        now: state.time,
-        state,
-        effects: Vec::with_capacity(4),
-        recorder,
-    };
-    shard.run(&facts.command);
-    shard.sweep();
-    let (state, effects) = (shard.state, shard.effects);
-    rows.set_shard(state);
-    effects
-}
-
-/// The shard's state while one entry is applied. The transitions are its methods, with one file per
-/// operation.
+/// The shard's state while one entry is applied. The transitions are its methods, with one `impl`
+/// block per operation.
 pub(crate) struct Shard<'a> {
-    pub(crate) rows: &'a mut dyn Rows,
+    rows: &'a mut dyn Rows,
     /// Raft index of the entry.
-    pub(crate) index: u64,
+    index: u64,
     /// Cluster time of the entry.
     pub(crate) now: Timestamp,
     /// Working copy of the shard's state row, written back after the entry.
     pub(crate) state: ShardState,
-    pub(crate) effects: Vec<Effect>,
+    effects: Vec<Effect>,
     /// `None` if no events are wanted.
-    pub(crate) recorder: Option<Recorder<'a>>,
+    recorder: Option<Recorder<'a>>,
 }
 
 impl Shard<'_> {
@@ -88,13 +121,1950 @@ impl Shard<'_> {
         }
     }
 
-    pub(crate) fn emit(&mut self, effect: Effect) {
+    fn emit(&mut self, effect: Effect) {
         self.effects.push(effect);
     }
 
-    pub(crate) fn session_exists(&mut self, session: LeaseSessionId) -> bool {
+    fn session_exists(&mut self, session: LeaseSessionId) -> bool {
         self.rows.sessions().get(&session).is_some()
     }
+}
+
+impl Timestamp {
+    /// Adds `ms` milliseconds, saturating.
+    pub fn plus(self, ms: u64) -> Timestamp {
+        Timestamp(self.0.saturating_add(ms))
+    }
+}
+
+/// Appends messages, deduplicating by ID, and retains the IDs of finished messages for that
+/// purpose.
+impl Shard<'_> {
+    fn append(&mut self, append: &Append) {
+        let facts = &append.facts;
+        if let Some(digest) = self.known_digest(facts.message) {
+            let message = facts.message;
+            self.drop_upload(message);
+            // The first body wins over any later one with the same ID.
+            self.emit(match digest == facts.digest {
+                true => Effect::AlreadyQueued { message },
+                false => Effect::Conflict { message },
+            });
+            return;
+        }
+        let body = match facts.chunks {
+            0 => {
+                self.drop_upload(facts.message);
+                self.retain_extent(Extent {
+                    index: self.index,
+                    offset: 0,
+                    length: facts.size,
+                })
+            }
+            chunks => match self.take_upload(facts.message, chunks, content_size(facts)) {
+                Some(content) => {
+                    // This entry's data is the head (the relay's prepended header fields). The
+                    // content was stored before the head was known.
+                    let length = facts.head.map_or(0, |head| u64::from(head.size));
+                    let (index, offset) = (self.index, 0);
+                    let mut body = self.retain_extent(Extent {
+                        index,
+                        offset,
+                        length,
+                    });
+                    body.extend(content);
+                    body
+                }
+                None => {
+                    return self.emit(Effect::UploadGone {
+                        message: facts.message,
+                    });
+                }
+            },
+        };
+        self.create(NewMessage {
+            facts,
+            body,
+            expires: append.expires,
+            notice: append.notice,
+            is_report: false,
+            grant_to: &append.grant_to,
+        });
+    }
+
+    /// Queues each DSN in `reports` as its own message. `about` is the original message.
+    fn append_reports(&mut self, reports: &[Report], about: &Message) {
+        // RFC 5321 6.1: never send a DSN about a DSN, or to the null path.
+        if about.is_report || about.return_path.is_empty() {
+            return;
+        }
+        for report in reports {
+            if self.known_digest(report.facts.message).is_some() {
+                continue;
+            }
+            let body = self.retain_extent(Extent {
+                index: self.index,
+                offset: report.offset,
+                length: report.facts.size,
+            });
+            self.create(NewMessage {
+                facts: &report.facts,
+                body,
+                expires: report.expires,
+                notice: None,
+                is_report: true,
+                grant_to: &[],
+            });
+        }
+    }
+
+    /// Returns the digest of a queued or recently finished message.
+    fn known_digest(&mut self, id: Ulid) -> Option<Digest> {
+        if let Some(message) = self.rows.messages().get(&id) {
+            return Some(message.digest);
+        }
+        self.rows
+            .finished()
+            .get(&id)
+            .map(|finished| finished.digest)
+    }
+
+    /// Marks this extent of the log entry as referenced.
+    fn retain_extent(&mut self, extent: Extent) -> Vec<Extent> {
+        if extent.length == 0 {
+            return Vec::new();
+        }
+        self.emit(Effect::BodyKept(extent));
+        vec![extent]
+    }
+
+    fn create(&mut self, new: NewMessage<'_>) {
+        let facts = new.facts;
+        let id = facts.message;
+        let message = Message {
+            tenant: facts.tenant.clone(),
+            class: facts.class.clone(),
+            priority: facts.priority,
+            return_path: if new.is_report {
+                "".into()
+            } else {
+                facts.return_path.clone()
+            },
+            arrived: facts.arrived,
+            appended: self.now,
+            expires: new.expires,
+            notice: new.notice,
+            size: facts.size,
+            digest: facts.digest,
+            head: facts.head,
+            header_size: facts.header_size,
+            eight_bit: facts.eight_bit,
+            smtputf8: facts.smtputf8,
+            body: new.body,
+            items_left: facts
+                .items
+                .iter()
+                .filter(|item| !item.recipients.is_empty())
+                .count() as u32,
+            is_report: new.is_report,
+            ending: MessageOutcome::Delivered,
+            origin: facts.origin.clone(),
+            trace_context: facts.trace_context.clone(),
+            dsn: facts.dsn.clone().or_else(|| {
+                // A message-level `dsn` value signals that some recipient has DSN parameters.
+                let any = facts.items.iter().any(|item| !item.dsn.is_empty());
+                any.then(Default::default)
+            }),
+            pending_dsn: None,
+        };
+        self.state.messages = self.state.messages.saturating_add(1);
+        self.state.bytes = self.state.bytes.saturating_add(facts.size);
+        self.emit(Effect::Created { message: id });
+        for (number, item) in (0u32..).zip(&facts.items) {
+            if !item.recipients.is_empty() {
+                self.create_item(
+                    ItemId {
+                        message: id,
+                        number,
+                    },
+                    item,
+                    &message,
+                    new.grant_to,
+                );
+            }
+        }
+        match message.items_left {
+            0 => self.finish(id, &message, MessageOutcome::Delivered),
+            _ => self.rows.messages().put(id, message),
+        }
+    }
+
+    fn create_item(
+        &mut self,
+        id: ItemId,
+        facts: &ItemFacts,
+        message: &Message,
+        grant_to: &[ExpressGrant],
+    ) {
+        for (number, address) in (0u32..).zip(&facts.recipients) {
+            let dsn = facts.dsn.iter().find(|(of, _)| *of == number);
+            self.rows.recipients().put(
+                RecipientId { item: id, number },
+                Recipient {
+                    address: address.clone(),
+                    result: None,
+                    dsn: dsn.map(|(_, dsn)| dsn.clone()),
+                    unreported_since: None,
+                },
+            );
+        }
+        let recipients = facts.recipients.len() as u32;
+        let token = LeaseToken(self.index);
+        let express = grant_to.iter().find(|grant| grant.number == id.number);
+        let hold = facts.hold.as_ref();
+        let hold = hold.filter(|_| !planted(Mutation::HoldIgnored));
+        let grant = express.filter(|grant| hold.is_none() && self.session_exists(grant.session));
+        let state = match (hold, grant) {
+            (Some(reason), _) => ItemState::Held {
+                reason: reason.clone(),
+            },
+            (None, Some(grant)) => ItemState::Leased {
+                session: grant.session,
+                token,
+                deadline: grant.deadline,
+            },
+            (None, None) => ItemState::Waiting { due: self.now },
+        };
+        if let (Some(express), None) = (express, grant) {
+            self.emit(Effect::GrantSkipped {
+                item: id,
+                session: express.session,
+            });
+        }
+        let item = Item {
+            destination: facts.destination.clone(),
+            state,
+            attempts: 0,
+            unreached: 0,
+            lost_attempts: 0,
+            pending_action: None,
+            recipients,
+            recipients_left: recipients,
+            notice_sent: false,
+            timer: message
+                .notice
+                .map_or(message.expires, |notice| notice.min(message.expires)),
+            reason: "".into(),
+            owner: facts.owner.clone(),
+            unreported: 0,
+        };
+        self.record_accepted((id, &item, message), &facts.recipients);
+        let granted = grant.map(|grant| (grant, item.lane(message)));
+        self.transition(id, None, Some(item), message);
+        if let Some((grant, lane)) = granted {
+            self.emit(Effect::Granted {
+                item: id,
+                session: grant.session,
+                token,
+                deadline: grant.deadline,
+                lane,
+            });
+        }
+    }
+
+    /// Retains a finished message's ID for deduplication, unless its dedupe window has passed.
+    fn retain_for_dedupe(&mut self, id: Ulid, message: &Message, ending: MessageOutcome) {
+        let kept_ms = match planted(Mutation::ForgetEarly) {
+            true => 2000,
+            false => DEDUPE_MS,
+        };
+        let forget = message.appended.plus(kept_ms);
+        if forget <= self.now {
+            return;
+        }
+        if id < self.state.sweep_from || out_of_order(id, forget) {
+            self.rows.forgets().put(
+                ForgetKey {
+                    at: forget,
+                    message: id,
+                },
+                (),
+            );
+        }
+        self.rows.finished().put(
+            id,
+            Finished {
+                digest: message.digest,
+                expires_at: forget,
+                ending,
+            },
+        );
+    }
+
+    /// Removes a bounded number of expired `finished` rows. Both cursors only move forward, so
+    /// deleted rows are never rescanned. Most rows are found in ULID order, the rest through
+    /// `forgets`.
+    pub(crate) fn sweep(&mut self) {
+        if self.now < self.state.sweep_at {
+            return;
+        }
+        let more = [self.sweep_finished(), self.sweep_forgets()].contains(&true);
+        self.state.sweep_at = if more {
+            self.now
+        } else {
+            self.now.plus(SWEEP_PAUSE_MS)
+        };
+    }
+
+    fn sweep_finished(&mut self) -> bool {
+        let rows = self
+            .rows
+            .finished()
+            .range(Some(&self.state.sweep_from), SWEEP_ROWS_MAX);
+        let full = rows.len() == SWEEP_ROWS_MAX;
+        for (id, row) in rows {
+            if !out_of_order(id, row.expires_at) {
+                if row.expires_at > self.now {
+                    return false;
+                }
+                self.rows.finished().delete(&id);
+            }
+            self.state.sweep_from = next_ulid(id);
+        }
+        full
+    }
+
+    fn sweep_forgets(&mut self) -> bool {
+        let from = ForgetKey {
+            at: self.state.forget_from,
+            message: Ulid::nil(),
+        };
+        let rows = self.rows.forgets().range(Some(&from), SWEEP_ROWS_MAX);
+        let full = rows.len() == SWEEP_ROWS_MAX;
+        for (key, _) in rows {
+            if key.at > self.now {
+                return false;
+            }
+            self.rows.forgets().delete(&key);
+            self.rows.finished().delete(&key.message);
+            self.state.forget_from = key.at;
+        }
+        full
+    }
+}
+
+/// Large bodies that are uploaded in chunks before their Append.
+impl Shard<'_> {
+    fn body_chunk(&mut self, message: Ulid, seq: u32, size: u32) {
+        let stored = Effect::ChunkStored { message, seq };
+        // The edge missed the Append's response and is retrying. Acknowledge the chunk without
+        // storing it.
+        if self.known_digest(message).is_some() {
+            return self.emit(stored);
+        }
+        let row = self.rows.uploads().get(&message);
+        let have = row.as_ref().map_or(0, |row| row.chunks.len());
+        if (seq as usize) < have {
+            return self.emit(stored);
+        }
+        if seq as usize > have || have >= CHUNKS_MAX {
+            return self.emit(Effect::UploadGone { message });
+        }
+        let mut row = match row {
+            Some(row) => (*row).clone(),
+            None => Upload {
+                chunks: Vec::new(),
+                bytes: 0,
+                last: self.now,
+            },
+        };
+        let extent = Extent {
+            index: self.index,
+            offset: 0,
+            length: size.into(),
+        };
+        row.chunks.push(extent);
+        row.bytes = row.bytes.saturating_add(extent.length);
+        row.last = self.now;
+        self.rows.uploads().put(message, row);
+        self.state.upload_bytes = self.state.upload_bytes.saturating_add(extent.length);
+        self.emit(Effect::BodyKept(extent));
+        self.emit(stored);
+    }
+
+    fn expire_uploads(&mut self, messages: &[Ulid]) {
+        for message in messages {
+            let Some(row) = self.rows.uploads().get(message) else {
+                continue;
+            };
+            // A chunk may have come in since the leader decided.
+            if row.last.plus(UPLOAD_IDLE_MS) <= self.now && !planted(Mutation::UploadsStay) {
+                self.drop_upload(*message);
+            }
+        }
+    }
+
+    /// Turns an upload's chunks into a body. If they do not match the Append, discards them and
+    /// returns `None`.
+    fn take_upload(&mut self, message: Ulid, chunks: u32, size: u64) -> Option<Vec<Extent>> {
+        let row = self.rows.uploads().get(&message)?;
+        if row.chunks.len() != chunks as usize || row.bytes != size {
+            self.drop_upload(message);
+            return None;
+        }
+        self.rows.uploads().delete(&message);
+        self.state.upload_bytes = self.state.upload_bytes.saturating_sub(row.bytes);
+        Some(row.chunks.clone())
+    }
+
+    fn drop_upload(&mut self, message: Ulid) {
+        let Some(row) = self.rows.uploads().get(&message) else {
+            return;
+        };
+        self.rows.uploads().delete(&message);
+        self.state.upload_bytes = self.state.upload_bytes.saturating_sub(row.bytes);
+        for extent in &row.chunks {
+            self.emit(Effect::BodyDropped(*extent));
+        }
+    }
+}
+
+/// Item state transitions. This is the only place that updates an item's row, index row, recipients
+/// and counters, so they stay consistent.
+impl Shard<'_> {
+    /// Returns an item and its message, if both exist.
+    fn item_with_message(&mut self, id: ItemId) -> Option<(Arc<Item>, Arc<Message>)> {
+        let item = self.rows.items().get(&id)?;
+        let message = self.rows.messages().get(&id.message)?;
+        Some((item, message))
+    }
+
+    /// Moves an item from `before` (`None` if new) to `after` (`None` if it ends). Emits the
+    /// effects for leaving a state and for entering Waiting. The caller emits [`Effect::Granted`].
+    fn transition(
+        &mut self,
+        id: ItemId,
+        before: Option<&Item>,
+        after: Option<Item>,
+        message: &Message,
+    ) {
+        debug_assert!(
+            before
+                .zip(after.as_ref())
+                .is_none_or(|(old, new)| old.destination == new.destination),
+            "an item changed its destination, by which it is counted"
+        );
+        let to_lease = matches!(
+            &after,
+            Some(Item {
+                state: ItemState::Leased { .. },
+                ..
+            })
+        );
+        if let Some(item) = before {
+            self.leave(id, item, message, to_lease);
+        }
+        self.count(before, after.as_ref());
+        let Some(item) = after else {
+            self.rows.items().delete(&id);
+            return;
+        };
+        match &item.state {
+            ItemState::Waiting { due } => {
+                let due = *due;
+                self.rows.due().put(due_key(id, &item, message, due), ());
+                self.rows.timers().put(
+                    TimerKey {
+                        at: item.timer,
+                        item: id,
+                    },
+                    (),
+                );
+                self.emit_waiting(id, &item, message, due);
+            }
+            ItemState::Leased {
+                session,
+                token,
+                deadline,
+            } => {
+                self.rows.inflight().put(
+                    (*session, id),
+                    InFlight {
+                        token: *token,
+                        deadline: *deadline,
+                    },
+                );
+            }
+            ItemState::Held { .. } => self.rows.held().put(id, ()),
+            ItemState::Settled => {}
+        }
+        self.rows.items().put(id, item);
+    }
+
+    /// Emits the effect that an item is waiting.
+    fn emit_waiting(&mut self, id: ItemId, item: &Item, message: &Message, due: Timestamp) {
+        self.emit(Effect::Waiting {
+            item: id,
+            lane: item.lane(message),
+            priority: message.priority,
+            due,
+        });
+    }
+
+    fn leave(&mut self, id: ItemId, item: &Item, message: &Message, to_lease: bool) {
+        match &item.state {
+            ItemState::Waiting { due } => {
+                self.rows.due().delete(&due_key(id, item, message, *due));
+                self.rows.timers().delete(&TimerKey {
+                    at: item.timer,
+                    item: id,
+                });
+                if !to_lease {
+                    self.emit(Effect::LeftWaiting {
+                        item: id,
+                        destination: item.destination.clone(),
+                    });
+                }
+            }
+            ItemState::Leased { session, .. } => {
+                self.rows.inflight().delete(&(*session, id));
+                self.emit(Effect::LeaseEnded {
+                    item: id,
+                    session: *session,
+                });
+            }
+            ItemState::Held { .. } => self.rows.held().delete(&id),
+            ItemState::Settled => {}
+        }
+    }
+
+    fn count(&mut self, before: Option<&Item>, after: Option<&Item>) {
+        let kind = |item: &Item| std::mem::discriminant(&item.state);
+        let Some(item) = after.or(before) else { return };
+        if before.map(kind) == after.map(kind) {
+            return;
+        }
+        let destination = item.destination.clone();
+        let mut counts = self
+            .rows
+            .destinations()
+            .get(&destination)
+            .map_or_else(Default::default, |row| *row);
+        if let Some((count, total)) = before.and_then(|i| self.counters(&mut counts, &i.state)) {
+            (*count, *total) = (count.saturating_sub(1), total.saturating_sub(1));
+        }
+        if let Some((count, total)) = after.and_then(|i| self.counters(&mut counts, &i.state)) {
+            (*count, *total) = (count.saturating_add(1), total.saturating_add(1));
+        }
+        if counts == DestinationCounts::default() {
+            self.rows.destinations().delete(&destination);
+        } else {
+            self.rows.destinations().put(destination, counts);
+        }
+    }
+
+    /// Returns the destination and shard counters for a state. Settled items are not counted.
+    fn counters<'c>(
+        &'c mut self,
+        counts: &'c mut DestinationCounts,
+        state: &ItemState,
+    ) -> Option<(&'c mut u64, &'c mut u64)> {
+        match state {
+            ItemState::Waiting { .. } => Some((&mut counts.waiting, &mut self.state.waiting)),
+            ItemState::Leased { .. } => Some((&mut counts.leased, &mut self.state.leased)),
+            ItemState::Held { .. } => Some((&mut counts.held, &mut self.state.held)),
+            ItemState::Settled => None,
+        }
+    }
+
+    /// Removes an item, and finishes its message if it was the last one.
+    fn end_item(&mut self, id: ItemId, item: &Item, message: &Message, ending: MessageOutcome) {
+        self.transition(id, Some(item), None, message);
+        for number in 0..item.recipients {
+            self.rows
+                .recipients()
+                .delete(&RecipientId { item: id, number });
+        }
+        // Reload the row: another item of the message may have ended in this entry.
+        let Some(row) = self.rows.messages().get(&id.message) else {
+            return;
+        };
+        let ending = row.ending.max(ending);
+        if row.items_left <= 1 {
+            return self.finish(id.message, &row, ending);
+        }
+        let mut row = (*row).clone();
+        (row.items_left, row.ending) = (row.items_left - 1, ending);
+        if let Some(untold) = row.pending_dsn {
+            let left = PendingDsn {
+                recipients: untold.recipients.saturating_sub(item.unreported),
+                items: untold.items - u32::from(item.state == ItemState::Settled),
+                due: untold.due,
+            };
+            self.set_pending_dsn(id.message, &mut row, left);
+        }
+        self.rows.messages().put(id.message, row);
+    }
+
+    /// Removes a message whose last item has ended.
+    pub(crate) fn finish(&mut self, id: Ulid, message: &Message, ending: MessageOutcome) {
+        self.rows.messages().delete(&id);
+        self.state.messages = self.state.messages.saturating_sub(1);
+        self.state.bytes = self.state.bytes.saturating_sub(message.size);
+        if let Some(untold) = message.pending_dsn {
+            self.rows.timers().delete(&report_key(id, untold.due));
+        }
+        for extent in &message.body {
+            self.emit(Effect::BodyDropped(*extent));
+        }
+        self.retain_for_dedupe(id, message, ending);
+        self.emit(Effect::Finished { message: id });
+    }
+
+    /// Handles an unfinished item after its lease or hold ends. Applies a pending hold or drop, or
+    /// else requeues the item for `due`.
+    fn requeue_or_apply_mark(
+        &mut self,
+        id: ItemId,
+        before: &Item,
+        mut item: Item,
+        message: &Message,
+        due: Timestamp,
+    ) {
+        match item.pending_action.take() {
+            Some(PendingAction::Drop) => {
+                let reason = "an administrator dropped it during an attempt";
+                self.record_action((id, &item, message), Kind::Dropped, "", reason);
+                self.end_item(id, before, message, MessageOutcome::Dropped);
+            }
+            Some(PendingAction::Hold { reason }) => {
+                self.hold(id, before, item, message, "", reason)
+            }
+            None => {
+                // Clamp the due time to between now and the message's expiry.
+                let due = due.min(message.expires).max(self.now);
+                item.owner = item.owner.filter(|_| !planted(Mutation::OwnerForgotten));
+                self.record_retry(id, due);
+                item.state = ItemState::Waiting { due };
+                self.transition(id, Some(before), Some(item), message);
+            }
+        }
+    }
+
+    pub(crate) fn hold(
+        &mut self,
+        id: ItemId,
+        before: &Item,
+        mut item: Item,
+        message: &Message,
+        actor: &str,
+        reason: Arc<str>,
+    ) {
+        self.record_action((id, &item, message), Kind::Held, actor, &reason);
+        item.state = ItemState::Held { reason };
+        self.transition(id, Some(before), Some(item), message);
+    }
+
+    /// Handles a lease that ended without a result. The node may or may not have delivered the
+    /// item.
+    fn lose_attempt(
+        &mut self,
+        id: ItemId,
+        before: &Item,
+        mut item: Item,
+        message: &Message,
+        retry: Timestamp,
+    ) {
+        self.emit(Effect::PossibleDuplicate {
+            item: id,
+            why: "lost attempt",
+        });
+        self.record_lost_attempt((id, &item, message));
+        item.lost_attempts = item.lost_attempts.saturating_add(1);
+        if item.pending_action.is_none() && item.lost_attempts >= LOST_ATTEMPTS_MAX {
+            return self.hold(id, before, item, message, "", "lost attempts".into());
+        }
+        let due = if item.lost_attempts == 1 {
+            self.now
+        } else {
+            retry
+        };
+        self.requeue_or_apply_mark(id, before, item, message, due);
+    }
+}
+
+/// Lease: sessions of delivery nodes, grants and deadlines.
+impl Shard<'_> {
+    fn open_session(&mut self, open: &OpenSession) {
+        let session = LeaseSessionId(self.index);
+        let ordered = self.supports_version(crate::version::OPENS_IN_ORDER);
+        let superseded = self.superseded_by(open, session);
+        // A delayed request must not end the session of a later request or process. That node would
+        // not notice, and would send final dots for items leased elsewhere.
+        let late = |(_, row): &(_, Arc<LeaseSession>)| {
+            (row.incarnation, row.sequence) > (open.incarnation, open.sequence)
+        };
+        if ordered && superseded.iter().any(late) {
+            let node = open.node.clone();
+            return self.emit(Effect::OpenRefused { node });
+        }
+        let mut kept = Vec::new();
+        for (older, _) in superseded {
+            self.supersede(older, session, open, &mut kept);
+        }
+        self.rows.sessions().put(
+            session,
+            LeaseSession {
+                node: open.node.clone(),
+                incarnation: open.incarnation,
+                sequence: if ordered { open.sequence } else { 0 },
+                boot_id: open.boot_id.clone(),
+                opened: self.now,
+            },
+        );
+        self.emit(Effect::SessionOpened {
+            session,
+            node: open.node.clone(),
+            kept,
+        });
+    }
+
+    /// Returns the lease sessions that this request ends immediately. With the same boot ID, the
+    /// data directory lock proves the older process is dead. With a different one it may still be
+    /// running, so its session is left to expire.
+    fn superseded_by(
+        &mut self,
+        open: &OpenSession,
+        session: LeaseSessionId,
+    ) -> Vec<(LeaseSessionId, Arc<LeaseSession>)> {
+        let mut found = Vec::new();
+        let mut from = None;
+        loop {
+            let page = self.rows.sessions().range(from.as_ref(), PAGE_ROWS);
+            found.extend(
+                page.iter()
+                    .filter(|(id, row)| {
+                        let same = row.node == open.node
+                            && row.boot_id == open.boot_id
+                            && !open.boot_id.is_empty();
+                        same || *id == session
+                    })
+                    .cloned(),
+            );
+            match page.last() {
+                Some((last, _)) if page.len() == PAGE_ROWS && last.0 < u64::MAX => {
+                    from = Some(LeaseSessionId(last.0 + 1));
+                }
+                _ => return found,
+            }
+        }
+    }
+
+    fn supersede(
+        &mut self,
+        older: LeaseSessionId,
+        session: LeaseSessionId,
+        open: &OpenSession,
+        kept: &mut Vec<KeptItem>,
+    ) {
+        let past_dot: BTreeSet<ItemId> = open.past_dot.iter().copied().collect();
+        let handed_back: BTreeSet<ItemId> = open.handed_back.iter().copied().collect();
+        let token = LeaseToken(self.index);
+        for id in self.in_flight(older) {
+            let Some((before, message)) = self.item_with_message(id) else {
+                continue;
+            };
+            let ItemState::Leased { deadline, .. } = before.state else {
+                continue;
+            };
+            let mut item = (*before).clone();
+            if past_dot.contains(&id) {
+                item.state = ItemState::Leased {
+                    session,
+                    token,
+                    deadline,
+                };
+                let lane = item.lane(&message);
+                self.transition(id, Some(&before), Some(item), &message);
+                kept.push(KeptItem {
+                    item: id,
+                    token,
+                    deadline,
+                    lane,
+                });
+            } else if handed_back.contains(&id) {
+                self.requeue_or_apply_mark(id, &before, item, &message, self.now);
+            } else {
+                self.lose_attempt(id, &before, item, &message, open.retry);
+            }
+        }
+        self.rows.sessions().delete(&older);
+        self.emit(Effect::SessionEnded {
+            session: older,
+            reason: "superseded by a newer process of the node",
+        });
+    }
+
+    fn expire_session(&mut self, session: LeaseSessionId, retry: Timestamp) {
+        if !self.session_exists(session) {
+            return;
+        }
+        for id in self.in_flight(session) {
+            let Some((before, message)) = self.item_with_message(id) else {
+                continue;
+            };
+            if planted(Mutation::SessionsLeaveItems) {
+                continue;
+            }
+            self.lose_attempt(id, &before, (*before).clone(), &message, retry);
+        }
+        self.rows.sessions().delete(&session);
+        self.emit(Effect::SessionEnded {
+            session,
+            reason: "not heard of for its time to live",
+        });
+    }
+
+    /// Returns a snapshot of the items that a lease session holds.
+    fn in_flight(&mut self, session: LeaseSessionId) -> Vec<ItemId> {
+        let first = ItemId {
+            message: Ulid::nil(),
+            number: 0,
+        };
+        let mut found: Vec<ItemId> = Vec::new();
+        loop {
+            // Each page starts with the last row of the previous page.
+            let from = (session, found.last().copied().unwrap_or(first));
+            let page = self.rows.inflight().range(Some(&from), PAGE_ROWS);
+            let whole = page.len() == PAGE_ROWS;
+            let before = found.len();
+            let last = found.last().copied();
+            let of_session = page
+                .into_iter()
+                .map(|(key, _)| key)
+                .take_while(|key| key.0 == session);
+            found.extend(of_session.map(|key| key.1).filter(|id| Some(*id) != last));
+            if !whole || found.len() == before {
+                return found;
+            }
+        }
+    }
+
+    pub(crate) fn window(&mut self, window: &LeaseBatch) {
+        for session in &window.keepalives {
+            if self.session_exists(*session) {
+                self.emit(Effect::KeptAlive { session: *session });
+            }
+        }
+        for batch in &window.extends {
+            self.extend(batch);
+        }
+        for batch in &window.grants {
+            let lives = self.session_exists(batch.session);
+            for (id, deadline) in &batch.items {
+                self.grant(*id, batch.session, lives, *deadline);
+            }
+        }
+    }
+
+    fn grant(&mut self, id: ItemId, session: LeaseSessionId, lives: bool, deadline: Timestamp) {
+        let Some((before, message)) = self.item_with_message(id) else {
+            return self.emit(Effect::GrantSkipped { item: id, session });
+        };
+        let due = match before.state {
+            ItemState::Waiting { due } => due,
+            _ => return self.emit(Effect::GrantSkipped { item: id, session }),
+        };
+        // The item may have been leased and deferred since the leader picked it. Never lease an
+        // item before it is due.
+        if !lives || (due > self.now && !planted(Mutation::GrantEarly)) {
+            self.emit(Effect::GrantSkipped { item: id, session });
+            return self.emit_waiting(id, &before, &message, due);
+        }
+        let token = LeaseToken(self.index);
+        let item = Item {
+            state: ItemState::Leased {
+                session,
+                token,
+                deadline,
+            },
+            ..(*before).clone()
+        };
+        let lane = item.lane(&message);
+        self.transition(id, Some(&before), Some(item), &message);
+        self.emit(Effect::Granted {
+            item: id,
+            session,
+            token,
+            deadline,
+            lane,
+        });
+    }
+
+    /// Extends the deadlines of the session's leases. Tokens do not change.
+    fn extend(&mut self, batch: &GrantBatch) {
+        for (id, deadline) in &batch.items {
+            let Some(before) = self.rows.items().get(id) else {
+                continue;
+            };
+            let ItemState::Leased { session, token, .. } = before.state else {
+                continue;
+            };
+            if session != batch.session {
+                continue;
+            }
+            let deadline = *deadline;
+            let item = Item {
+                state: ItemState::Leased {
+                    session,
+                    token,
+                    deadline,
+                },
+                ..(*before).clone()
+            };
+            self.rows.items().put(*id, item);
+            self.rows
+                .inflight()
+                .put((session, *id), InFlight { token, deadline });
+        }
+    }
+}
+
+/// Applies the results of a delivery attempt, fenced by lease token.
+impl Shard<'_> {
+    fn apply_settles(&mut self, items: &[SettleItem]) {
+        for settle in items {
+            let outcome = self.settle_item(settle);
+            self.emit(Effect::Settled {
+                item: settle.item,
+                token: settle.token,
+                outcome,
+            });
+        }
+    }
+
+    fn settle_item(&mut self, settle: &SettleItem) -> SettleOutcome {
+        let Some((before, message)) = self.item_with_message(settle.item) else {
+            return SettleOutcome::AlreadyTerminal;
+        };
+        match before.state {
+            ItemState::Leased { session, token, .. }
+                if (session == settle.session && token == settle.token)
+                    || planted(Mutation::StaleCounts) =>
+            {
+                self.settle_current(settle, &before, &message);
+                SettleOutcome::Applied
+            }
+            _ => self.settle_stale(settle, &before, &message),
+        }
+    }
+
+    /// Applies all results of the current lease.
+    fn settle_current(&mut self, settle: &SettleItem, before: &Item, message: &Message) {
+        let id = settle.item;
+        let mut item = before.clone();
+        let dropped = item.pending_action == Some(PendingAction::Drop);
+        let wants_dsn = self.batches_dsns(message) && !dropped;
+        let merged = self.merge(settle, &mut item, message, wants_dsn, |_| true);
+        if settle.results.iter().any(|result| result.ambiguous) {
+            self.emit(Effect::PossibleDuplicate {
+                item: id,
+                why: "ambiguous",
+            });
+        }
+        if let Some(reason) = &merged.reason {
+            item.reason = reason.clone();
+        }
+        if !settle.results.is_empty() {
+            count_attempt(&mut item, &settle.results);
+        }
+        let gives_up = settle.give_up && !settle.release && !dropped;
+        // Only new failures are reported, so a repeated settle causes no second bounce.
+        let failed_now = merged.failed > 0 || (gives_up && item.recipients_left > 0);
+        if gives_up && item.recipients_left > 0 {
+            self.record_expired((id, before, message), Some(settle));
+        }
+        if wants_dsn && gives_up && item.recipients_left > 0 {
+            self.fail_open_recipients(id, &mut item);
+        }
+        if item.recipients_left == 0 || gives_up {
+            let ending = if failed_now {
+                MessageOutcome::Failed
+            } else {
+                MessageOutcome::Delivered
+            };
+            self.end_or_settle(id, before, item, message, ending);
+        } else {
+            if failed_now {
+                self.note_failure(id, message);
+            }
+            let more = item.unreported - before.unreported;
+            self.add_to_pending_dsn(id.message, more, 0, MessageOutcome::Delivered);
+            match (settle.release, settle.retry) {
+                (true, Some(retry)) => self.lose_attempt(id, before, item, message, retry),
+                (true, None) => self.requeue_or_apply_mark(id, before, item, message, self.now),
+                (false, Some(retry)) => {
+                    self.requeue_or_apply_mark(id, before, item, message, retry.plus(opinion()))
+                }
+                (false, None) => self.requeue_or_apply_mark(
+                    id,
+                    before,
+                    item,
+                    message,
+                    self.now.plus(DEFAULT_RETRY_MS),
+                ),
+            }
+        }
+        if failed_now && !dropped && !wants_dsn {
+            self.append_reports(&settle.reports, message);
+        }
+    }
+
+    /// Applies results from a lease that has ended. Successes count, since ignoring them would
+    /// deliver twice. Failures and deferrals are ignored so that they cannot disturb the current
+    /// attempt.
+    fn settle_stale(
+        &mut self,
+        settle: &SettleItem,
+        before: &Item,
+        message: &Message,
+    ) -> SettleOutcome {
+        let id = settle.item;
+        let success = settle
+            .results
+            .iter()
+            .any(|result| result.verdict == Verdict::Delivered);
+        if !success || planted(Mutation::LateSuccessRefused) {
+            return SettleOutcome::Fenced;
+        }
+        if !planted(Mutation::FailureStays) && self.undo_failures(settle) {
+            self.emit(Effect::PossibleDuplicate {
+                item: id,
+                why: "stale success",
+            });
+            if let Some((before, message)) = self.item_with_message(id) {
+                self.settle_stale(settle, &before, &message);
+            }
+            return SettleOutcome::Applied;
+        }
+        let mut item = before.clone();
+        let wants_dsn = self.batches_dsns(message);
+        let merged = self.merge(settle, &mut item, message, wants_dsn, |verdict| {
+            verdict == Verdict::Delivered
+        });
+        if merged.delivered == 0 {
+            return SettleOutcome::AlreadyTerminal;
+        }
+        self.emit(Effect::PossibleDuplicate {
+            item: id,
+            why: "stale success",
+        });
+        if let ItemState::Leased { session, .. } = before.state {
+            self.emit(Effect::Revoke { item: id, session });
+        }
+        match item.recipients_left {
+            0 => self.end_or_settle(id, before, item, message, MessageOutcome::Delivered),
+            _ => {
+                self.add_to_pending_dsn(
+                    id.message,
+                    item.unreported - before.unreported,
+                    0,
+                    MessageOutcome::Delivered,
+                );
+                self.rows.items().put(id, item);
+            }
+        }
+        SettleOutcome::Applied
+    }
+
+    /// Writes results to the recipients that have no final outcome yet. `wants_dsn` is whether
+    /// final outcomes are reported in a batched DSN.
+    fn merge(
+        &mut self,
+        settle: &SettleItem,
+        item: &mut Item,
+        message: &Message,
+        wants_dsn: bool,
+        counts: impl Fn(Verdict) -> bool,
+    ) -> MergeSummary {
+        let (id, results) = (settle.item, &settle.results);
+        let mut merged = MergeSummary::default();
+        let left_before = item.recipients_left;
+        for result in results.iter().filter(|result| counts(result.verdict)) {
+            if result.recipient >= item.recipients || item.recipients_left == 0 {
+                continue;
+            }
+            let number = result.recipient;
+            let recipient = RecipientId { item: id, number };
+            let needs_report = wants_dsn && self.needs_dsn(recipient, message, result);
+            // Skip the write for a sole recipient with a final outcome, since its row is about to
+            // be deleted.
+            let last = item.recipients == 1 && result.verdict != Verdict::Deferred && !needs_report;
+            if !last && !self.write_result(recipient, result, needs_report) {
+                continue;
+            }
+            self.record_result((id, &*item, message), settle.session, result, false);
+            item.unreported += u32::from(needs_report);
+            match result.verdict {
+                Verdict::Delivered => merged.delivered += 1,
+                Verdict::Failed => merged.failed += 1,
+                Verdict::Deferred => {}
+            }
+            if result.verdict != Verdict::Deferred {
+                item.recipients_left -= 1;
+            }
+            if result.verdict != Verdict::Delivered {
+                merged.reason = Some(result.text.clone());
+            }
+        }
+        debug_assert_eq!(
+            left_before - item.recipients_left,
+            merged.delivered + merged.failed,
+            "each final result must end exactly one recipient"
+        );
+        merged
+    }
+
+    /// Stores a recipient's result. Returns `false` if the recipient already has a final outcome.
+    /// `needs_report` marks it for a later DSN.
+    fn write_result(
+        &mut self,
+        id: RecipientId,
+        result: &RecipientResult,
+        needs_report: bool,
+    ) -> bool {
+        let Some(row) = self.rows.recipients().get(&id) else {
+            return false;
+        };
+        if row.is_ended() {
+            return false;
+        }
+        let row = Recipient {
+            result: Some(result.stored()),
+            unreported_since: needs_report.then_some(self.now),
+            ..(*row).clone()
+        };
+        self.rows.recipients().put(id, row);
+        true
+    }
+
+    /// Marks the message as failed. One failed recipient is enough, even if the last one is
+    /// delivered.
+    fn note_failure(&mut self, id: ItemId, message: &Message) {
+        if message.ending < MessageOutcome::Failed {
+            let Some(row) = self.rows.messages().get(&id.message) else {
+                return;
+            };
+            self.rows.messages().put(
+                id.message,
+                Message {
+                    ending: MessageOutcome::Failed,
+                    ..(*row).clone()
+                },
+            );
+        }
+    }
+}
+
+/// Delay notifications and expiry of waiting items.
+impl Shard<'_> {
+    /// Applies a timer to a waiting item. The state may have changed since the leader decided: a
+    /// leased item expires at its next settle, and a held one never does.
+    fn item_timer(&mut self, timer: &ItemTimer) {
+        let id = timer.item;
+        let Some((before, message)) = self.item_with_message(id) else {
+            return;
+        };
+        let ItemState::Waiting { .. } = before.state else {
+            return;
+        };
+        if timer.expire {
+            if self.now < message.expires && !planted(Mutation::ExpireEarly) {
+                return;
+            }
+            self.record_expired((id, &*before, &*message), None);
+            if self.batches_dsns(&message) {
+                let mut item = (*before).clone();
+                self.fail_open_recipients(id, &mut item);
+                return self.end_or_settle(id, &before, item, &message, MessageOutcome::Failed);
+            }
+            self.end_item(id, &before, &message, MessageOutcome::Failed);
+            return self.append_reports(&timer.reports, &message);
+        }
+        if before.notice_sent || self.now < before.timer {
+            return;
+        }
+        self.note_delay(id);
+        self.append_reports(&timer.reports, &message);
+    }
+}
+
+/// Batches DSNs, so that a message to thirty dead domains causes a single bounce.
+///
+/// The entry that ends a recipient marks it as unreported. An item with no unfinished recipients
+/// but some unreported ones becomes [`ItemState::Settled`], and its message records when the DSN is
+/// due. [`Command::Report`](crate::Command::Report) queues the DSN and clears the marks in one
+/// entry. Each recipient is therefore reported once, even across a leader change.
+impl Shard<'_> {
+    /// Whether this message's recipients are reported in batched DSNs.
+    fn batches_dsns(&self, message: &Message) -> bool {
+        self.supports_version(version::GATHERED_REPORTS)
+            && !message.is_report
+            && !message.return_path.is_empty()
+    }
+
+    /// Whether this result requires a DSN (RFC 3461 section 4.1). `message` must be one whose
+    /// sender can receive DSNs.
+    fn needs_dsn(&mut self, id: RecipientId, message: &Message, result: &RecipientResult) -> bool {
+        let notify = match &message.dsn {
+            Some(_) => self.rows.recipients().get(&id),
+            None => None,
+        };
+        let notify = notify.and_then(|row| row.dsn.as_ref()?.notify);
+        match result.verdict {
+            Verdict::Deferred => false,
+            Verdict::Failed => {
+                notify.is_none_or(|notify| notify.failure) || planted(Mutation::NotifyIgnored)
+            }
+            Verdict::Delivered => {
+                let wanted = notify.is_some_and(|notify| notify.success);
+                let passed = result.dsn_passed && !planted(Mutation::DsnPassedIgnored);
+                wanted && !passed && !planted(Mutation::SuccessUntold)
+            }
+        }
+    }
+
+    /// Fails all unfinished recipients of an item.
+    fn fail_open_recipients(&mut self, id: ItemId, item: &mut Item) {
+        item.recipients_left = 0;
+        let first = RecipientId {
+            item: id,
+            number: 0,
+        };
+        let rows = self
+            .rows
+            .recipients()
+            .range(Some(&first), item.recipients as usize);
+        for (key, row) in rows.into_iter().filter(|(key, _)| key.item == id) {
+            let notify = row.dsn.as_ref().and_then(|dsn| dsn.notify);
+            if row.is_ended() || notify.is_some_and(|notify| !notify.failure) {
+                continue;
+            }
+            item.unreported += 1;
+            let row = Recipient {
+                unreported_since: Some(self.now),
+                ..(*row).clone()
+            };
+            self.rows.recipients().put(key, row);
+        }
+    }
+
+    /// Handles an item whose recipients have all ended. Removes it, or keeps it until its DSN is
+    /// queued.
+    fn end_or_settle(
+        &mut self,
+        id: ItemId,
+        before: &Item,
+        item: Item,
+        message: &Message,
+        ending: MessageOutcome,
+    ) {
+        if item.unreported == 0 {
+            return self.end_item(id, before, message, ending);
+        }
+        let more = item.unreported - before.unreported;
+        let item = Item {
+            state: ItemState::Settled,
+            pending_action: None,
+            ..item
+        };
+        self.transition(id, Some(before), Some(item), message);
+        self.add_to_pending_dsn(id.message, more, 1, ending);
+    }
+
+    /// Adds recipients and settled items to the message's pending DSN.
+    fn add_to_pending_dsn(
+        &mut self,
+        id: Ulid,
+        recipients: u32,
+        items: u32,
+        ending: MessageOutcome,
+    ) {
+        if recipients + items == 0 {
+            return;
+        }
+        let Some(row) = self.rows.messages().get(&id) else {
+            return;
+        };
+        let mut row = (*row).clone();
+        row.ending = row.ending.max(ending);
+        let mut pending = row.pending_dsn.unwrap_or(PendingDsn {
+            recipients: 0,
+            items: 0,
+            due: self.now.plus(DSN_BATCH_DELAY_MS),
+        });
+        pending.recipients += recipients;
+        pending.items += items;
+        if planted(Mutation::ReportLate) {
+            pending.due = self.now.plus(DSN_BATCH_DELAY_MS);
+        }
+        self.set_pending_dsn(id, &mut row, pending);
+        self.rows.messages().put(id, row);
+    }
+
+    /// Sets a message's pending DSN and its timer. The DSN is due immediately if all items are
+    /// settled.
+    fn set_pending_dsn(&mut self, id: Ulid, row: &mut Message, mut pending: PendingDsn) {
+        if pending.items == row.items_left || planted(Mutation::ReportEarly) {
+            pending.due = pending.due.min(self.now);
+        }
+        let after = (pending.recipients > 0).then_some(pending);
+        let before = std::mem::replace(&mut row.pending_dsn, after);
+        let due = |pending: Option<PendingDsn>| pending.map(|pending| pending.due);
+        if due(before) == due(after) {
+            return;
+        }
+        if let Some(due) = due(before) {
+            self.rows.timers().delete(&report_key(id, due));
+        }
+        if let Some(due) = due(after).filter(|_| !planted(Mutation::ReportForgotten)) {
+            self.rows.timers().put(report_key(id, due), ());
+            self.emit(Effect::ReportDue { message: id, due });
+        }
+    }
+
+    fn report(&mut self, report: &MessageReport) {
+        let Some(message) = self.rows.messages().get(&report.message) else {
+            return;
+        };
+        let holds = match report.delayed {
+            true => report
+                .items
+                .iter()
+                .all(|item| self.is_late(item, report.message)),
+            false => report
+                .items
+                .iter()
+                .all(|item| self.is_unreported(item, report.message)),
+        };
+        // The DSN is stale if a former leader's entry or an admin action came first.
+        let stale = !holds && !planted(Mutation::StaleReport);
+        if stale || report.items.is_empty() {
+            return;
+        }
+        for item in &report.items {
+            let id = ItemId {
+                message: report.message,
+                number: item.number,
+            };
+            match report.delayed {
+                true if planted(Mutation::NoticeRepeated) => {}
+                true => self.note_delay(id),
+                false => self.mark_reported(id, &item.recipients),
+            }
+        }
+        self.append_reports(&report.reports, &message);
+    }
+
+    fn is_unreported(&mut self, reported: &ReportedItem, message: Ulid) -> bool {
+        let item = ItemId {
+            message,
+            number: reported.number,
+        };
+        let recipients = self.rows.recipients();
+        let mut numbers = reported.recipients.iter();
+        !reported.recipients.is_empty()
+            && reported.recipients.is_sorted_by(|a, b| a < b)
+            && numbers.all(|number| {
+                let row = recipients.get(&RecipientId {
+                    item,
+                    number: *number,
+                });
+                row.is_some_and(|row| row.unreported_since.is_some())
+            })
+    }
+
+    /// Marks these recipients as reported by this entry.
+    fn mark_reported(&mut self, id: ItemId, recipients: &[u32]) {
+        let Some((before, message)) = self.item_with_message(id) else {
+            return;
+        };
+        if planted(Mutation::ToldAgain) {
+            return;
+        }
+        for number in recipients {
+            let key = RecipientId {
+                item: id,
+                number: *number,
+            };
+            if let Some(row) = self.rows.recipients().get(&key) {
+                let row = Recipient {
+                    unreported_since: None,
+                    ..(*row).clone()
+                };
+                self.rows.recipients().put(key, row);
+            }
+        }
+        self.reduce_unreported(id, &before, &message, recipients.len() as u32);
+    }
+
+    /// Reduces the unreported recipient counts of an item and its message.
+    fn reduce_unreported(&mut self, id: ItemId, before: &Item, message: &Message, recipients: u32) {
+        let item = Item {
+            unreported: before.unreported.saturating_sub(recipients),
+            ..before.clone()
+        };
+        if item.state == ItemState::Settled && item.unreported == 0 {
+            return self.end_item(id, before, message, MessageOutcome::Delivered);
+        }
+        self.rows.items().put(id, item);
+        let Some(mut pending) = message.pending_dsn else {
+            return;
+        };
+        let mut row = message.clone();
+        pending.recipients = pending.recipients.saturating_sub(recipients);
+        self.set_pending_dsn(id.message, &mut row, pending);
+        self.rows.messages().put(id.message, row);
+    }
+
+    /// Replaces unreported failures with a late success, so that no false bounce is sent. Returns
+    /// whether any failure was undone.
+    fn undo_failures(&mut self, settle: &SettleItem) -> bool {
+        let (id, results) = (settle.item, &settle.results);
+        let Some((before, message)) = self
+            .item_with_message(id)
+            .filter(|(item, _)| item.unreported > 0)
+        else {
+            return false;
+        };
+        let mut undone = 0;
+        let delivered = results.iter().filter(|r| r.verdict == Verdict::Delivered);
+        for result in delivered {
+            let key = RecipientId {
+                item: id,
+                number: result.recipient,
+            };
+            let row = self.rows.recipients().get(&key);
+            let failed = |row: &Recipient| {
+                let verdict = row.result.as_ref().map(|result| result.verdict);
+                row.unreported_since.is_some() && verdict != Some(Verdict::Delivered)
+            };
+            if let Some(row) = row.filter(|row| failed(row)) {
+                let row = Recipient {
+                    result: Some(result.stored()),
+                    unreported_since: None,
+                    ..(*row).clone()
+                };
+                self.rows.recipients().put(key, row);
+                self.record_result((id, &*before, &*message), settle.session, result, true);
+                undone += 1;
+            }
+        }
+        if undone > 0 {
+            self.reduce_unreported(id, &before, &message, undone);
+        }
+        undone > 0
+    }
+
+    fn is_late(&mut self, reported: &ReportedItem, message: Ulid) -> bool {
+        let item = self.rows.items().get(&ItemId {
+            message,
+            number: reported.number,
+        });
+        item.is_some_and(|item| {
+            let waits = matches!(item.state, ItemState::Waiting { .. });
+            waits && !item.notice_sent && self.now >= item.timer
+        })
+    }
+
+    /// Records that this entry sends the item's delay notification.
+    fn note_delay(&mut self, id: ItemId) {
+        let Some((before, message)) = self.item_with_message(id) else {
+            return;
+        };
+        let item = Item {
+            notice_sent: true,
+            timer: message.expires,
+            ..(*before).clone()
+        };
+        let key = |at| TimerKey { at, item: id };
+        self.rows.timers().delete(&key(before.timer));
+        self.rows.timers().put(key(item.timer), ());
+        self.rows.items().put(id, item);
+    }
+}
+
+/// Admin actions on queue items: hold, release, retry and drop.
+impl Shard<'_> {
+    fn administer(&mut self, admin: &Admin) {
+        for id in &admin.items {
+            let done = match self.item_with_message(*id) {
+                Some((item, message)) => self.administer_item(*id, &item, &message, admin),
+                None => AdminOutcome::Missing,
+            };
+            self.emit(Effect::Administered { item: *id, done });
+        }
+    }
+
+    fn administer_item(
+        &mut self,
+        id: ItemId,
+        before: &Item,
+        message: &Message,
+        admin: &Admin,
+    ) -> AdminOutcome {
+        let item = before.clone();
+        let subject = (id, before, message);
+        match (admin.action, &before.state) {
+            (AdminAction::Hold, ItemState::Waiting { .. }) => {
+                self.hold(id, before, item, message, &admin.actor, reason(admin))
+            }
+            (AdminAction::Hold, ItemState::Leased { .. })
+                if before.pending_action != Some(PendingAction::Drop) =>
+            {
+                return self.mark(
+                    id,
+                    item,
+                    Some(PendingAction::Hold {
+                        reason: reason(admin),
+                    }),
+                );
+            }
+            (AdminAction::Release, ItemState::Held { .. }) => {
+                self.record_action(subject, Kind::Released, &admin.actor, &admin.reason);
+                self.requeue_or_apply_mark(
+                    id,
+                    before,
+                    Item {
+                        lost_attempts: 0,
+                        ..item
+                    },
+                    message,
+                    self.now,
+                );
+            }
+            (AdminAction::Release, ItemState::Leased { .. })
+                if matches!(before.pending_action, Some(PendingAction::Hold { .. })) =>
+            {
+                self.mark(id, item, None);
+            }
+            (AdminAction::Retry, ItemState::Waiting { due }) if *due > self.now => {
+                self.requeue_or_apply_mark(id, before, item, message, self.now);
+            }
+            // An item that is already due needs no change.
+            (AdminAction::Retry, ItemState::Waiting { .. }) => {}
+            (AdminAction::Retry, ItemState::Leased { .. }) => return AdminOutcome::Marked,
+            (
+                AdminAction::Drop,
+                ItemState::Waiting { .. } | ItemState::Held { .. } | ItemState::Settled,
+            ) => {
+                self.record_action(subject, Kind::Dropped, &admin.actor, &admin.reason);
+                self.end_item(id, before, message, MessageOutcome::Dropped);
+            }
+            (AdminAction::Drop, ItemState::Leased { .. }) => {
+                return self.mark(id, item, Some(PendingAction::Drop));
+            }
+            _ => return AdminOutcome::Missing,
+        }
+        AdminOutcome::Done
+    }
+
+    fn mark(&mut self, id: ItemId, item: Item, mark: Option<PendingAction>) -> AdminOutcome {
+        self.rows.items().put(
+            id,
+            Item {
+                pending_action: mark,
+                ..item
+            },
+        );
+        AdminOutcome::Marked
+    }
+}
+
+impl Shard<'_> {
+    fn write_records(&mut self, batch: &RecordBatch) {
+        let mut changes = RecordChanges::default();
+        let outcome = self.write_all(&batch.writes, &mut changes);
+        if matches!(outcome, RecordsOutcome::Applied(_)) {
+            for event in &batch.events {
+                self.push_event(event.clone());
+            }
+        }
+        self.expire_records(&mut changes);
+        self.emit(Effect::Records { outcome, changes });
+    }
+
+    fn write_all(&mut self, writes: &[RecordWrite], changes: &mut RecordChanges) -> RecordsOutcome {
+        let now = self.now;
+        let mut plan = BTreeMap::new();
+        for write in writes {
+            let old = self.rows.records().get(&write.key);
+            let live = old.as_deref().filter(|old| old.is_live(now));
+            let revision = live.map_or(0, |old| old.revision);
+            if write.expected.is_some_and(|expected| expected != revision)
+                && !planted(Mutation::RevisionIgnored)
+            {
+                return RecordsOutcome::Conflict;
+            }
+            let new = write.value.clone().map(|value| Record {
+                value,
+                revision: self.index,
+                expires: write.expires,
+            });
+            plan.insert(
+                &write.key[..],
+                (&write.key, old, new.filter(|new| new.is_live(now))),
+            );
+        }
+        let mut count = self.state.records;
+        for (_, old, new) in plan.values() {
+            count = (count + u64::from(new.is_some())).saturating_sub(u64::from(old.is_some()));
+        }
+        if count > RECORDS_MAX && !planted(Mutation::RecordsUnlimited) {
+            return RecordsOutcome::Full;
+        }
+        self.state.records = count;
+        for (key, old, new) in plan.into_values() {
+            match (&old, &new) {
+                (None, None) => continue,
+                (None, Some(_)) => changes.added.push(key.clone()),
+                (Some(_), None) => changes.removed.push(key.clone()),
+                (Some(_), Some(_)) => {}
+            }
+            self.replace_record(key, old.as_deref(), new);
+        }
+        RecordsOutcome::Applied(self.index)
+    }
+
+    /// Changes a record's row together with its row in the expiry index.
+    fn replace_record(&mut self, key: &Bytes, old: Option<&Record>, new: Option<Record>) {
+        self.count_usage(key, old, new.as_ref().map(|new| &new.value));
+        if let Some(expiry) = old.and_then(Record::expiry)
+            && !planted(Mutation::OldExpiryKept)
+        {
+            self.rows.record_expiries().delete(&(expiry, key.clone()));
+        }
+        let Some(new) = new else {
+            return self.rows.records().delete(key);
+        };
+        if let Some(expiry) = new.expiry() {
+            self.rows.record_expiries().put((expiry, key.clone()), ());
+            let next = self.state.next_record_expiry.unwrap_or(expiry);
+            self.state.next_record_expiry = Some(next.min(expiry));
+        }
+        self.rows.records().put(key.clone(), new);
+    }
+
+    fn expire_records(&mut self, changes: &mut RecordChanges) {
+        if !self.state.records_due(self.now) {
+            return;
+        }
+        let from = self.state.next_record_expiry.take();
+        let from = from.map(|expiry| (expiry, Bytes::new()));
+        let page = self
+            .rows
+            .record_expiries()
+            .range(from.as_ref(), RECORDS_EXPIRED_MAX + 1);
+        for (removed, ((expiry, key), _)) in page.into_iter().enumerate() {
+            if expiry.at > self.now || removed == RECORDS_EXPIRED_MAX {
+                self.state.next_record_expiry = Some(expiry);
+                return;
+            }
+            self.rows.record_expiries().delete(&(expiry, key.clone()));
+            let old = self.rows.records().get(&key);
+            self.count_usage(&key, old.as_deref(), None);
+            self.rows.records().delete(&key);
+            self.state.records = self.state.records.saturating_sub(1);
+            changes.removed.push(key);
+        }
+    }
+}
+
+impl Shard<'_> {
+    /// Updates the tenant's usage counter for replacing record `old` with the value `new`.
+    fn count_usage(&mut self, key: &[u8], old: Option<&Record>, new: Option<&Bytes>) {
+        let Some(counter) = tenant_of(key).map(usage_key) else {
+            return;
+        };
+        let used = usage(self.rows.records().get(&counter).as_deref());
+        let used = used.saturating_add_signed(growth(key, old, new));
+        if used == 0 {
+            return self.rows.records().delete(&counter);
+        }
+        let row = Record {
+            value: Bytes::copy_from_slice(&used.to_be_bytes()),
+            revision: self.index,
+            expires: None,
+        };
+        self.rows.records().put(counter, row);
+    }
+}
+
+impl Shard<'_> {
+    /// Gives the event its id and time, and records it.
+    fn push_event(&mut self, mut event: Event) {
+        let Some(recorder) = &mut self.recorder else {
+            return;
+        };
+        let number = (recorder.events.len() - recorder.first) as u32;
+        event.id = EventId {
+            shard: recorder.shard,
+            index: self.index,
+            number,
+        };
+        event.time_ms = self.now.0;
+        recorder.events.push(event);
+    }
+
+    fn record_accepted(&mut self, subject: Subject<'_>, recipients: &[Arc<str>]) {
+        let (_, item, message) = subject;
+        if self.recorder.is_none() || (message.is_report && planted(Mutation::ReportWithoutEvent)) {
+            return;
+        }
+        let origin = &message.origin;
+        let detail = Detail::Acceptance(Acceptance {
+            size: message.size,
+            client_address: origin.client_address.as_str().into(),
+            principal: item.principal(message).into(),
+            listener: origin.listener.as_str().into(),
+            tls: origin.tls_version.as_str().into(),
+            is_report: message.is_report,
+        });
+        let shared = std::iter::repeat_n(
+            (Arc::<str>::from(origin.edge.as_str()), detail),
+            recipients.len(),
+        );
+        for (address, (node, detail)) in recipients.iter().zip(shared) {
+            self.record(subject, Kind::Accepted, address, node, detail);
+        }
+        if let ItemState::Held { reason } = &item.state {
+            self.record_action(subject, Kind::Held, "", reason);
+        }
+    }
+
+    /// Records the event for an accepted result. The item's attempt count does not include this
+    /// attempt yet.
+    fn record_result(
+        &mut self,
+        subject: Subject<'_>,
+        session: LeaseSessionId,
+        result: &RecipientResult,
+        corrects: bool,
+    ) {
+        if self.recorder.is_none() {
+            return;
+        }
+        let (id, item, _) = subject;
+        let key = RecipientId {
+            item: id,
+            number: result.recipient,
+        };
+        let Some(row) = self.rows.recipients().get(&key) else {
+            return;
+        };
+        let kind = match result.verdict {
+            Verdict::Delivered if result.smart_host => Kind::Relayed,
+            Verdict::Delivered => Kind::Delivered,
+            Verdict::Deferred if planted(Mutation::DeferralEventFinal) => Kind::Bounced,
+            Verdict::Deferred => Kind::Deferred,
+            Verdict::Failed if result.suppressed => Kind::Suppressed,
+            Verdict::Failed => Kind::Bounced,
+        };
+        let mut attempt = attempt(result, attempt_count(item).saturating_add(1));
+        attempt.corrects = corrects;
+        let node = self.node_of(session);
+        self.record(subject, kind, &row.address, node, Detail::Attempt(attempt));
+    }
+
+    /// Records that a lease ended without a result.
+    fn record_lost_attempt(&mut self, subject: Subject<'_>) {
+        let (_, item, _) = subject;
+        let ItemState::Leased { session, .. } = item.state else {
+            return;
+        };
+        for (_, row) in self.open_recipients(subject) {
+            let detail = Detail::Attempt(Attempt {
+                number: attempt_count(item).saturating_add(1),
+                text: "the delivery node reported no result; the message may have been sent".into(),
+                ambiguous: true,
+                ..Attempt::default()
+            });
+            let node = self.node_of(session);
+            self.record(subject, Kind::Deferred, &row.address, node, detail);
+        }
+    }
+
+    /// Adds the time of the next attempt to the deferrals that were just recorded for this item.
+    fn record_retry(&mut self, id: ItemId, due: Timestamp) {
+        let Some(recorder) = &mut self.recorder else {
+            return;
+        };
+        let latest = recorder.events[recorder.first..].iter_mut().rev();
+        for event in
+            latest.take_while(|event| (event.message, event.item) == (id.message, id.number))
+        {
+            if let (Kind::Deferred, Detail::Attempt(attempt)) = (event.kind, &mut event.detail) {
+                attempt.retry_ms = due.0;
+            }
+        }
+    }
+
+    /// Records the expiry of the unfinished recipients, by a timer or after the attempt in
+    /// `settle`.
+    fn record_expired(&mut self, subject: Subject<'_>, settle: Option<&SettleItem>) {
+        let (_, item, _) = subject;
+        let results = settle.map_or(&[][..], |settle| &settle.results[..]);
+        let number = attempt_count(item).saturating_add(u32::from(!results.is_empty()));
+        for (position, row) in self.open_recipients(subject) {
+            let last = results
+                .iter()
+                .rfind(|result| result.recipient == position)
+                .or(row.result.as_ref());
+            let detail = last.map_or(Detail::None, |last| Detail::Attempt(attempt(last, number)));
+            let node = settle
+                .map(|settle| self.node_of(settle.session))
+                .unwrap_or_default();
+            self.record(subject, Kind::Expired, &row.address, node, detail);
+        }
+    }
+
+    /// Records that the open recipients are held, released or dropped.
+    fn record_action(&mut self, subject: Subject<'_>, kind: Kind, actor: &str, reason: &str) {
+        if kind == Kind::Held && planted(Mutation::HoldWithoutEvent) {
+            return;
+        }
+        for (_, row) in self.open_recipients(subject) {
+            let detail = Detail::Action {
+                actor: actor.into(),
+                reason: reason.into(),
+            };
+            self.record(subject, kind, &row.address, Arc::default(), detail);
+        }
+    }
+
+    fn record(
+        &mut self,
+        subject: Subject<'_>,
+        kind: Kind,
+        recipient: &Arc<str>,
+        node: Arc<str>,
+        detail: Detail,
+    ) {
+        let (id, item, message) = subject;
+        self.push_event(Event {
+            id: EventId::default(),
+            time_ms: 0,
+            kind,
+            message: id.message,
+            item: id.number,
+            recipient: recipient.clone(),
+            sender: message.return_path.clone(),
+            message_id: message.origin.message_id.as_str().into(),
+            tenant: item.tenant(message).clone(),
+            class: item.class(message).clone(),
+            accepted_ms: message.appended.0,
+            node,
+            detail,
+        });
+    }
+
+    /// The recipients without a final event, with their positions. It reads nothing if no events
+    /// are wanted.
+    fn open_recipients(&mut self, (id, item, _): Subject<'_>) -> Vec<(u32, Arc<Recipient>)> {
+        // The row of an expired recipient is not marked as ended if the sender requested no bounce.
+        if self.recorder.is_none() || item.recipients_left == 0 {
+            return Vec::new();
+        }
+        let rows = self.rows.recipients();
+        (0..item.recipients)
+            .filter_map(|number| Some((number, rows.get(&RecipientId { item: id, number })?)))
+            .filter(|(_, row)| !row.is_ended())
+            .collect()
+    }
+
+    /// The name of a session's node; empty if the session has ended.
+    fn node_of(&mut self, session: LeaseSessionId) -> Arc<str> {
+        let Some(recorder) = &mut self.recorder else {
+            return Arc::default();
+        };
+        if let Some((_, node)) = recorder.node.as_ref().filter(|(of, _)| *of == session) {
+            return node.clone();
+        }
+        let node = self
+            .rows
+            .sessions()
+            .get(&session)
+            .map(|row| row.node.clone())
+            .unwrap_or_default();
+        recorder.node = Some((session, node.clone()));
+        node
+    }
+}
+
+impl Shard<'_> {
+    fn set_version(&mut self, version: u32) {
+        // A leader that was unaware of a later version may still have proposed this one.
+        if version > self.state.version_in_force() {
+            self.state.version = version;
+            self.emit(Effect::VersionSet { version });
+        }
+    }
+
+    fn supports_version(&self, version: u32) -> bool {
+        self.state.version_in_force() >= version
+    }
+}
+
+/// The inputs for creating a message, from a client or as a DSN.
+struct NewMessage<'a> {
+    pub(crate) facts: &'a MessageFacts,
+    pub(crate) body: Vec<Extent>,
+    pub(crate) expires: Timestamp,
+    notice: Option<Timestamp>,
+    is_report: bool,
+    grant_to: &'a [ExpressGrant],
+}
+
+/// What the results of one settle changed.
+#[derive(Default)]
+struct MergeSummary {
+    delivered: u32,
+    failed: u32,
+    /// Text of the last unsuccessful result.
+    reason: Option<Arc<str>>,
+}
+
+fn apply_entry(
+    rows: &mut impl Rows,
+    index: u64,
+    facts: &LogEntry,
+    recorder: Option<Recorder<'_>>,
+) -> Vec<Effect> {
+    let mut state = rows.shard();
+    // Cluster time is monotonic, regardless of what a leader wrote.
+    state.time = state.time.max(facts.time);
+    let version = state.version_in_force();
+    let mut shard = Shard {
+        rows,
+        index,
+        now: state.time,
+        state,
+        effects: Vec::with_capacity(4),
+        recorder,
+    };
+    shard.run(&facts.command);
+    shard.sweep();
+    debug_assert_eq!(
+        shard.state.time, shard.now,
+        "a transition changed cluster time"
+    );
+    debug_assert!(
+        shard.state.version_in_force() >= version,
+        "the state machine version went back"
+    );
+    let (state, effects) = (shard.state, shard.effects);
+    rows.set_shard(state);
+    effects
 }
 
 /// Returns the ID following `id`, saturating at the maximum.
@@ -106,9 +2076,53 @@ pub(crate) fn next_ulid(id: Ulid) -> Ulid {
     )
 }
 
-impl Timestamp {
-    /// Adds `ms` milliseconds, saturating.
-    pub fn plus(self, ms: u64) -> Timestamp {
-        Timestamp(self.0.saturating_add(ms))
+/// Returns the size in bytes of the content sent by the client, without the relay's head.
+fn content_size(facts: &MessageFacts) -> u64 {
+    let head = facts.head.map_or(0, |head| head.size);
+    facts.size.saturating_sub(u64::from(head))
+}
+
+/// Whether the ULID-ordered sweep skips this row.
+fn out_of_order(id: Ulid, forget: Timestamp) -> bool {
+    forget > Timestamp(id.timestamp_ms()).plus(DEDUPE_MS + SWEEP_WAIT_MS)
+}
+
+/// The key of a Waiting item in `due`.
+fn due_key(id: ItemId, item: &Item, message: &Message, due: Timestamp) -> DueKey {
+    DueKey::new(
+        id,
+        item.class(message),
+        &item.destination,
+        message.priority,
+        due,
+    )
+}
+
+/// Counts an attempt. Unreachable hosts use a separate retry schedule (RFC 5321 4.5.4.1, see
+/// [`crate::retry`]).
+fn count_attempt(item: &mut Item, results: &[RecipientResult]) {
+    item.lost_attempts = 0;
+    if results.iter().all(|result| result.never_reached) {
+        item.unreached = item.unreached.saturating_add(1);
+    } else {
+        item.attempts = item.attempts.saturating_add(1);
+        item.unreached = 0;
+    }
+}
+
+/// Returns the `timers` key of a message's pending DSN.
+fn report_key(message: Ulid, due: Timestamp) -> TimerKey {
+    let number = ItemId::REPORT;
+    TimerKey {
+        at: due,
+        item: ItemId { message, number },
+    }
+}
+
+fn reason(admin: &Admin) -> Arc<str> {
+    if admin.reason.is_empty() {
+        format!("held by {}", admin.actor).into()
+    } else {
+        admin.reason.clone()
     }
 }

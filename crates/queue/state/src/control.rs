@@ -34,6 +34,12 @@ pub fn peer_id(node: u64, before: u32) -> u64 {
 /// The Raft group that holds cluster-wide state. Shard `s` is group `s + 1`.
 pub const CONTROL_GROUP: u32 = 0;
 
+/// Returns the Raft group of a shard. The number may come from a client, so it saturates: no
+/// cluster has the group `u32::MAX`, whereas wrapping would select [`CONTROL_GROUP`].
+pub fn shard_group(shard: u32) -> u32 {
+    shard.saturating_add(1)
+}
+
 /// Number of low bits of a replica's storage ID that hold the group number. The higher bits count
 /// earlier placements on this node.
 const GROUP_BITS: u32 = 16;

@@ -15,8 +15,6 @@
 //! by the leader and stands in the [`Command`]. It has no clock, no random source and no I/O; a storage error is the
 //! business of whoever implements [`Rows`].
 
-mod admin;
-mod append;
 mod apply;
 mod cluster_id;
 mod command;
@@ -24,33 +22,26 @@ pub mod config;
 pub mod control;
 mod effect;
 mod history;
-mod item;
-mod lease;
 mod planted;
 mod record_quota;
 mod records;
-mod report;
 pub mod retry;
 mod row;
 mod rows;
 pub mod scheduler;
-mod settle;
-mod timer;
-mod upload;
 pub mod version;
 pub mod view;
 
-pub use append::DEDUPE_MS;
-pub use apply::{apply, apply_with_events};
+pub use apply::{
+    CHUNKS_MAX, DEDUPE_MS, DSN_BATCH_DELAY_MS, LOST_ATTEMPTS_MAX, UPLOAD_IDLE_MS, apply,
+    apply_with_events,
+};
 pub use cluster_id::{ClusterId, ParseClusterIdError};
 pub use command::*;
 pub use effect::*;
-pub use item::LOST_ATTEMPTS_MAX;
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Mutation, plant};
 pub use record_quota::{LIST_BYTES_MAX, USAGE_PREFIX};
 pub use records::*;
-pub use report::DSN_BATCH_DELAY_MS;
 pub use row::*;
 pub use rows::{MemoryRows, Rows, Table};
-pub use upload::{CHUNKS_MAX, UPLOAD_IDLE_MS};

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::apply::Shard;
 use crate::{Record, RecordBatch, Rows};
 
 /// Maximum bytes of one tenant's suppression list, divided evenly among the shards. A million
@@ -28,24 +27,24 @@ const RECORD_OVERHEAD: usize = 256;
 /// Key prefix of suppression lists, the only records that tenants write themselves.
 const SUPPRESSION_PREFIX: &[u8] = b"suppression/";
 
-fn tenant_of(key: &[u8]) -> Option<&[u8]> {
+pub(super) fn tenant_of(key: &[u8]) -> Option<&[u8]> {
     key.strip_prefix(SUPPRESSION_PREFIX)?
         .split(|byte| *byte == b'/')
         .next()
 }
 
-fn usage_key(tenant: &[u8]) -> Bytes {
+pub(super) fn usage_key(tenant: &[u8]) -> Bytes {
     [USAGE_PREFIX, SUPPRESSION_PREFIX, tenant, &b"/"[..]]
         .concat()
         .into()
 }
 
-fn usage(row: Option<&Record>) -> u64 {
+pub(super) fn usage(row: Option<&Record>) -> u64 {
     row.and_then(|row| row.value.first_chunk::<8>())
         .map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
-fn growth(key: &[u8], old: Option<&Record>, new: Option<&Bytes>) -> i64 {
+pub(super) fn growth(key: &[u8], old: Option<&Record>, new: Option<&Bytes>) -> i64 {
     let size = |value: &Bytes| (RECORD_OVERHEAD + key.len() + value.len()) as i64;
     new.map_or(0, size) - old.map_or(0, |old| size(&old.value))
 }
@@ -74,25 +73,5 @@ impl RecordBatch {
             }
         }
         None
-    }
-}
-
-impl Shard<'_> {
-    /// Updates the tenant's usage counter for replacing record `old` with the value `new`.
-    pub(crate) fn count_usage(&mut self, key: &[u8], old: Option<&Record>, new: Option<&Bytes>) {
-        let Some(counter) = tenant_of(key).map(usage_key) else {
-            return;
-        };
-        let used = usage(self.rows.records().get(&counter).as_deref());
-        let used = used.saturating_add_signed(growth(key, old, new));
-        if used == 0 {
-            return self.rows.records().delete(&counter);
-        }
-        let row = Record {
-            value: Bytes::copy_from_slice(&used.to_be_bytes()),
-            revision: self.index,
-            expires: None,
-        };
-        self.rows.records().put(counter, row);
     }
 }

@@ -15,10 +15,9 @@
 //! | 4 | items of one message may have owners of their own and begin Held; the head of a body lies apart; what the sender wants to be told is kept, and one `Report` tells of all recipients; nodes have a machine |
 //! | 5 | each shard keeps a table of records: `Records` |
 
-use crate::apply::Shard;
 use crate::control::{ControlState, NodeRow};
 use crate::planted::{Mutation, planted};
-use crate::{Command, Effect, ItemFacts, MessageFacts, ShardState};
+use crate::{Command, ItemFacts, MessageFacts, ShardState};
 
 /// The newest state machine version that this program supports.
 pub const NEWEST: u32 = 5;
@@ -82,19 +81,5 @@ impl ControlState {
         if self.version_in_force() < GATHERED_REPORTS && !planted(Mutation::MachineEarly) {
             row.machine = "".into();
         }
-    }
-}
-
-impl Shard<'_> {
-    pub(crate) fn set_version(&mut self, version: u32) {
-        // A leader that was unaware of a later version may still have proposed this one.
-        if version > self.state.version_in_force() {
-            self.state.version = version;
-            self.emit(Effect::VersionSet { version });
-        }
-    }
-
-    pub(crate) fn supports_version(&self, version: u32) -> bool {
-        self.state.version_in_force() >= version
     }
 }

@@ -352,3 +352,9 @@ fn returning_replica_gets_a_new_storage_id() {
     assert!(names.iter().all(|name| group_of(*name) == 7));
     assert_eq!(peer_of(9, names[2]), peer_id(9, 2));
 }
+
+#[test]
+fn highest_shard_number_does_not_wrap_to_the_control_group() {
+    assert_eq!(shard_group(0), 1);
+    assert_eq!(shard_group(u32::MAX), u32::MAX);
+}
