@@ -1,5 +1,7 @@
 //! Benchmarks the log writer against raw `pwrite` and `fdatasync` of the same bytes into
-//! zero-filled files. \n`cargo run --release -p wal --example log_speed -- DIRECTORY [SECONDS]`
+//! zero-filled files.
+//!
+//! `cargo run --release -p wal --example log_speed -- DIRECTORY [SECONDS]`
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;

@@ -54,6 +54,10 @@ impl Batch {
 
     /// Prepends the segment header. Call before adding any record.
     pub fn lead(&mut self, header: &SegmentHeader) {
+        debug_assert!(
+            self.buffer.is_empty(),
+            "the segment header must precede all records"
+        );
         self.buffer.extend_from_slice(&header.encode());
         self.add_segment_header = self.buffer.len();
     }

@@ -131,3 +131,49 @@ pub enum ReadError {
         source: io::Error,
     },
 }
+
+/// A record could not be read from a damaged log.
+#[derive(Debug, thiserror::Error)]
+pub enum SalvageReadError {
+    /// The record's segment has no file.
+    #[error("entry {index} of group {group}: segment {segment} is not there")]
+    MissingSegment {
+        /// The Raft group.
+        group: u32,
+        /// The entry's index.
+        index: u64,
+        /// The segment number.
+        segment: u64,
+    },
+    /// The file exists, but the record in it is unusable.
+    #[error("entry {index} of group {group}, {}, offset {offset}: {damage}", path.display())]
+    Damaged {
+        /// The Raft group.
+        group: u32,
+        /// The entry's index.
+        index: u64,
+        /// File of the segment.
+        path: PathBuf,
+        /// Offset of the record.
+        offset: u32,
+        /// What is wrong.
+        damage: RecordDamage,
+    },
+}
+
+/// Why a record is unusable.
+#[derive(Debug, thiserror::Error)]
+pub enum RecordDamage {
+    /// The file ends inside the record.
+    #[error("the file ends there")]
+    Truncated,
+    /// The read failed.
+    #[error(transparent)]
+    Io(io::Error),
+    /// The header is invalid or belongs to another record.
+    #[error("the record's header is damaged")]
+    Header,
+    /// The payload does not match its checksum.
+    #[error("its octets are damaged")]
+    Payload,
+}

@@ -39,7 +39,7 @@ mod writer;
 
 pub use collected::{CollectedWriter, Copies};
 pub use disk::{Disk, DiskFile, RealDisk};
-pub use error::{OpenError, ReadError, WriteError};
+pub use error::{OpenError, ReadError, RecordDamage, SalvageReadError, WriteError};
 pub use open::Log;
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Mutation, plant};

@@ -2,6 +2,14 @@
 
 use super::{HardState, RecoveredEntry, RecoveredGroup};
 
+/// A range of entries that a group's log must contain but does not.
+#[derive(Debug, thiserror::Error)]
+#[error("its entries {first} to {last} are missing")]
+pub(super) struct MissingEntries {
+    first: u64,
+    last: u64,
+}
+
 /// A group's state during replay.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
@@ -42,7 +50,7 @@ impl Replay {
     }
 
     /// Returns the recovered group, or an error naming the missing entries.
-    pub fn finish(mut self) -> Result<RecoveredGroup, String> {
+    pub fn finish(mut self) -> Result<RecoveredGroup, MissingEntries> {
         let gone = self
             .entries
             .partition_point(|entry| entry.index <= self.truncated.0);
@@ -52,21 +60,31 @@ impl Replay {
             .first()
             .map_or(self.last + 1, |entry| entry.index);
         if first > self.truncated.0 + 1 {
-            return Err(format!(
-                "its entries {} to {} are missing",
-                self.truncated.0 + 1,
-                first - 1
-            ));
+            return Err(MissingEntries {
+                first: self.truncated.0 + 1,
+                last: first - 1,
+            });
         }
         let group = RecoveredGroup {
             hard_state: self.hard_state,
             truncated: self.truncated,
             entries: self.entries,
         };
+        debug_assert!(
+            group
+                .entries
+                .iter()
+                .zip(1..)
+                .all(|(entry, n)| entry.index - group.truncated.0 == n),
+            "recovered entries must follow the truncation point without a gap"
+        );
         let last = group.last_index();
         let known = self.last.max(group.hard_state.commit);
         if known > last {
-            return Err(format!("its entries {} to {known} are missing", last + 1));
+            return Err(MissingEntries {
+                first: last + 1,
+                last: known,
+            });
         }
         Ok(group)
     }

@@ -15,6 +15,7 @@ use super::error::is_unreadable;
 use super::record::{BLOCK, HEADER, RecordHeader, RecordType};
 use super::scan::Window;
 use super::{Disk, DiskFile, EntryKind, Location};
+use crate::error::{RecordDamage, SalvageReadError};
 
 /// Smallest unit of a read failure in bytes: the minimum disk sector size.
 const SECTOR: u64 = 512;
@@ -156,30 +157,33 @@ impl SalvageScan {
     /// Reads and verifies the record at `location`. Returns its context and data.
     ///
     /// # Errors
-    /// Returns a message naming the file, offset, group and index.
+    /// Fails if the segment is missing or the record is damaged.
     pub fn read(
         &self,
         location: Location,
         group: u32,
         index: u64,
-    ) -> Result<(Bytes, Bytes), String> {
+    ) -> Result<(Bytes, Bytes), SalvageReadError> {
         let Some((path, file)) = self.files.get(&location.segment) else {
-            return Err(format!(
-                "entry {index} of group {group}: segment {} is not there",
-                location.segment
-            ));
+            return Err(SalvageReadError::MissingSegment {
+                group,
+                index,
+                segment: location.segment,
+            });
         };
-        let place = format!(
-            "entry {index} of group {group}, {}, offset {}",
-            path.display(),
-            location.offset
-        );
+        let damaged = |damage| SalvageReadError::Damaged {
+            group,
+            index,
+            path: path.clone(),
+            offset: location.offset,
+            damage,
+        };
         let payload = location.context_len as usize + location.data_len as usize;
         let mut bytes = vec![0; HEADER + payload];
         match file.read_at(&mut bytes, u64::from(location.offset)) {
             Ok(read) if read == bytes.len() => {}
-            Ok(_) => return Err(format!("{place}: the file ends there")),
-            Err(error) => return Err(format!("{place}: {error}")),
+            Ok(_) => return Err(damaged(RecordDamage::Truncated)),
+            Err(error) => return Err(damaged(RecordDamage::Io(error))),
         }
         let right = RecordHeader::decode(&bytes).filter(|header| {
             header.segment == location.segment as u32
@@ -188,10 +192,10 @@ impl SalvageScan {
                 && header.context_len == location.context_len
         });
         let Some(header) = right else {
-            return Err(format!("{place}: the record's header is damaged"));
+            return Err(damaged(RecordDamage::Header));
         };
         if crc32c::crc32c(&bytes[HEADER..]) != header.payload_crc {
-            return Err(format!("{place}: its octets are damaged"));
+            return Err(damaged(RecordDamage::Payload));
         }
         let mut payload = Bytes::from(bytes).slice(HEADER..);
         let context = payload.split_to(location.context_len as usize);
