@@ -4,23 +4,24 @@
 //! position.
 
 mod budget;
-mod cache;
 mod convert;
-mod snapshot;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry as RaftEntry, HardState as RaftHardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
-
-use budget::ENTRY_OVERHEAD;
-pub use budget::{CACHE_BYTES, CacheBudget};
-use convert::{entry_type_of, kind_of};
-pub(crate) use convert::{hard_state_from_log, hard_state_to_log, to_log};
 use wal::{EntryKind, Location, RecoveredEntry, RecoveredGroup};
+
+use budget::{ENTRY_OVERHEAD, weight};
+use convert::{entry_type_of, kind_of};
+
+use crate::membership::Membership;
+
+pub use budget::{CACHE_BYTES, CacheBudget};
+pub(crate) use convert::{hard_state_from_log, hard_state_to_log, to_log};
 
 /// Error for a log with non-contiguous indexes.
 #[derive(Debug, thiserror::Error)]
@@ -85,7 +86,7 @@ pub struct GroupLog {
     /// them.
     fetched: BTreeMap<u64, (Bytes, Bytes)>,
     wanted: RefCell<Vec<FetchRequest>>,
-    offers: snapshot::Offers,
+    offers: Offers,
 }
 
 impl GroupLog {
@@ -108,7 +109,7 @@ impl GroupLog {
             conf_state: ConfState::default(),
             fetched: BTreeMap::new(),
             wanted: RefCell::new(Vec::new()),
-            offers: snapshot::Offers::default(),
+            offers: Offers::default(),
         }
     }
 
@@ -442,4 +443,135 @@ impl Storage for GroupLog {
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         self.give_snapshot(request_index, to)
     }
+}
+
+/// Which entries of a log stay in RAM.
+impl GroupLog {
+    /// Keeps entries from `index` on cached. A leader's proposals must keep their data until
+    /// dispatched, when raft-rs subtracts it from the uncommitted size; otherwise it would accept
+    /// ever fewer proposals.
+    pub(crate) fn pin_from(&mut self, index: u64) {
+        self.pinned_from = index;
+    }
+
+    /// Returns whether incoming entries must be dropped until some are persisted. See
+    /// [`CacheBudget`].
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.budget.is_exhausted()
+    }
+
+    /// Makes room, from the oldest on, if the node's budget is used up.
+    pub(crate) fn evict(&mut self) {
+        debug_assert_eq!(
+            self.cached.is_empty(),
+            self.cached_bytes == 0,
+            "the cache's byte count does not match its entries"
+        );
+        let mut over = self.budget.excess();
+        if over == 0 {
+            return;
+        }
+        let mut gone = Vec::new();
+        for (&index, (context, data)) in self.cached.range(..self.pinned_from) {
+            if over == 0 {
+                break;
+            }
+            if self.is_evictable(index) {
+                over = over.saturating_sub(weight(context, data));
+                gone.push(index);
+            }
+        }
+        self.uncache(gone);
+    }
+
+    /// Evicts the payloads of entries up to `upto`. The entries stay in the log.
+    pub(crate) fn evict_to(&mut self, upto: u64) {
+        let old = self.cached.range(..self.pinned_from.min(upto + 1));
+        let old = old.map(|(&index, _)| index);
+        self.uncache(old.filter(|&index| self.is_evictable(index)).collect());
+    }
+
+    fn is_evictable(&self, index: u64) -> bool {
+        self.slot(index)
+            .is_none_or(|slot| slot.location.is_some() && slot.kind == EntryKind::Normal)
+    }
+
+    fn uncache(&mut self, indexes: Vec<u64>) {
+        for index in indexes {
+            if let Some((context, data)) = self.cached.remove(&index) {
+                self.uncount(&context, &data);
+            }
+        }
+    }
+
+    fn cache(&mut self, index: u64, context: Bytes, data: Bytes) {
+        if context.is_empty() && data.is_empty() {
+            return;
+        }
+        self.cached_bytes += weight(&context, &data);
+        self.budget.take(weight(&context, &data));
+        if let Some((context, data)) = self.cached.insert(index, (context, data)) {
+            self.uncount(&context, &data);
+        }
+    }
+
+    fn uncount(&mut self, context: &Bytes, data: &Bytes) {
+        self.cached_bytes -= weight(context, data);
+        self.budget.release(weight(context, data));
+    }
+}
+
+/// Serves raft-rs snapshot requests. A prepared snapshot is returned; otherwise the request is
+/// recorded and Raft retries later.
+impl GroupLog {
+    /// Returns the snapshot prepared for a peer. The only allowed error is "temporarily
+    /// unavailable"; raft-rs treats any other as fatal.
+    fn give_snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
+        let fits = |s: &&Snapshot| {
+            let index = s.get_metadata().index;
+            index >= request_index && index + 1 >= self.first()
+        };
+        if let Some(snapshot) = self.offers.made.get(&to).filter(fits) {
+            return Ok(snapshot.clone());
+        }
+        self.offers.wanted.borrow_mut().insert(to);
+        Err(StorageError::SnapshotTemporarilyUnavailable.into())
+    }
+
+    /// Puts a snapshot where Raft finds it for this peer.
+    pub(crate) fn offer(&mut self, to: u64, snapshot: Snapshot) {
+        self.offers.made.insert(to, snapshot);
+    }
+
+    /// Ends an offer.
+    pub(crate) fn withdraw(&mut self, to: u64) {
+        self.offers.made.remove(&to);
+    }
+
+    /// Peers for whom Raft asked since the last call.
+    pub(crate) fn take_wanted_snapshots(&mut self) -> BTreeSet<u64> {
+        std::mem::take(self.offers.wanted.get_mut())
+    }
+
+    /// Resets the log to a snapshot and returns the snapshot's membership.
+    pub(crate) fn reset_to(&mut self, snapshot: &Snapshot) -> Membership {
+        let of = snapshot.get_metadata();
+        self.before = (of.index, of.term);
+        self.slots.clear();
+        for (_, (context, data)) in std::mem::take(&mut self.cached) {
+            self.uncount(&context, &data);
+        }
+        self.fetched.clear();
+        // Whatever is being written of the old log has no place in the new one.
+        self.pending.clear();
+        self.set_conf_state(of.get_conf_state().clone());
+        Membership::from(of.get_conf_state())
+    }
+}
+
+/// Prepared snapshots and pending requests, by peer.
+#[derive(Debug, Default)]
+struct Offers {
+    made: BTreeMap<u64, Snapshot>,
+    wanted: RefCell<BTreeSet<u64>>,
 }

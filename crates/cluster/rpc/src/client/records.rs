@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use events::Event;
-pub use proto::limits::{RECORD_KEY_MAX, RECORD_VALUE_MAX};
+pub use proto::limits::{
+    RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RECORDS_SINCE,
+};
 use tonic::{Code, Response, Status, Streaming};
 
 use super::{CallError, Channel, QueueClient, REQUEST_DEADLINE, describe_status};
@@ -10,12 +12,6 @@ use crate::grpc::records_client::RecordsClient as Stub;
 use crate::tls::MESSAGE_BYTES_MAX;
 use proto::v1::{self, WriteRecordsOutcome};
 
-/// The version of the state machine that introduced records.
-pub const RECORDS_SINCE: u32 = 5;
-/// Maximum writes per call, and also maximum events. Mail waits while they are applied.
-pub const RECORD_WRITES_MAX: usize = 1_000;
-/// Maximum total bytes of keys and values per call, so that they fit in one log entry with framing.
-pub const RECORD_WRITE_BYTES_MAX: usize = 192 * 1024;
 /// Maximum keys per Get request. Mail waits during the lookup. The client splits longer lists.
 pub const RECORD_GETS_MAX: usize = 128;
 

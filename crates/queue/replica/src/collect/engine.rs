@@ -5,13 +5,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use wal::{CollectedWriter, DiskUsage, LogReader, LogWriter, SegmentCursor, SegmentInfo, Segments};
+use wal::{
+    CollectedWriter, DiskUsage, Location, LogReader, LogWriter, ReadError, RelocatedEntry,
+    SegmentCursor, SegmentInfo, SegmentItem, Segments,
+};
 
-use super::copy::{CollectError, Job};
-use super::examine::Examination;
+use super::copy::{CollectError, is_current_location, read_verified_body};
 use super::plan::copy_bytes;
-use super::{BodyIndex, CollectConfig, CollectionChoice, CorruptBody, MoveBatch, Planner};
+use super::read::SEGMENT_MISSING;
+use super::{BodyIndex, CollectConfig, CollectionChoice, CorruptBody, Move, MoveBatch, Planner};
 use crate::state::SegmentLiveData;
+
+/// Maximum metadata rows scanned per step.
+const MAX_ROWS_PER_STEP: usize = 4_096;
+
+/// Maximum records scanned per step. Bounds the work for a segment with no live data.
+const MAX_RECORDS_PER_STEP: usize = 16_384;
 
 /// The log's garbage collector, owned by one thread.
 pub struct Collector {
@@ -20,7 +29,7 @@ pub struct Collector {
     pub(super) reader: LogReader,
     pub(super) writer: CollectedWriter,
     pub(super) index: Arc<dyn BodyIndex>,
-    pub(super) planner: Planner,
+    planner: Planner,
     pub(super) live: BTreeMap<u64, SegmentLiveData>,
     job: Option<Job>,
     examination: Option<Examination>,
@@ -310,4 +319,172 @@ pub struct CollectorStats {
     pub damaged_segments: usize,
     /// The disk as a whole.
     pub disk: DiskUsage,
+}
+
+/// Checks a segment using the metadata rows that point to it, rather than by scanning its records.
+///
+/// Rows are not indexed by segment, so this is slow. It runs only when bodies remain live in a
+/// source segment after all its readable records were moved, or when the scrubber found corruption.
+impl Collector {
+    /// Checks the next batch of rows. Returns `None` when all rows are done.
+    fn examine_some(&mut self, it: &mut Examination) -> Result<Option<Step>, CollectError> {
+        let rows = self.index.rows(it.from, MAX_ROWS_PER_STEP)?;
+        let Some(&(replica, index, _)) = rows.last() else {
+            return Ok(None);
+        };
+        it.from = next_key(replica, index);
+        let mut bytes = 0;
+        let mut bodies = Vec::new();
+        let mut damages = Vec::new();
+        for (replica, index, location) in rows {
+            if location.segment != it.segment {
+                continue;
+            }
+            match read_verified_body(&self.reader, location, replica, index) {
+                Ok(_) if it.generation.is_none() => {}
+                Ok(body) => {
+                    bytes += body.data.len();
+                    bodies.push((location, body));
+                    if bytes >= self.config.step_bytes {
+                        it.from = next_key(replica, index);
+                        break;
+                    }
+                }
+                // If the body was moved or its segment recycled meanwhile, the row now points
+                // elsewhere and this is not corruption.
+                Err(error)
+                    if is_current_location(self.index.as_ref(), replica, index, location)? =>
+                {
+                    let what = match error {
+                        ReadError::Recycled { .. } => SEGMENT_MISSING.to_owned(),
+                        error => error.to_string(),
+                    };
+                    damages.push(CorruptBody {
+                        replica,
+                        index,
+                        location,
+                        reason: what,
+                    });
+                }
+                Err(_) => {}
+            }
+        }
+        it.damaged += damages.len();
+        let moves = match it.generation {
+            Some(generation) if !bodies.is_empty() => Some(self.write(generation, bodies)?),
+            _ => None,
+        };
+        Ok(Some(Step::Examined { moves, damages }))
+    }
+}
+
+impl Collector {
+    /// Copies the live bodies among the next records. Returns `None` at the end of the source
+    /// segment.
+    fn copy_some(&mut self, job: &mut Job) -> Result<Option<Step>, CollectError> {
+        let mut looked = 0;
+        let mut bytes = 0;
+        let mut failed = None;
+        let mut ended = false;
+        let mut bodies = Vec::new();
+        let (index, reader, most) = (&self.index, &self.reader, self.config.step_bytes);
+        let walked = job.walk.visit(|found| {
+            looked += 1;
+            match found {
+                SegmentItem::End => ended = true,
+                SegmentItem::Gap | SegmentItem::Entry { intact: false, .. } => {}
+                SegmentItem::Entry {
+                    group: replica,
+                    index: at,
+                    location,
+                    intact: true,
+                } => match index.locate(replica, at) {
+                    Ok(Some(named)) if named == location => {
+                        // Unreadable bodies are examined after the rest has been moved.
+                        if let Ok(body) = read_verified_body(reader, location, replica, at) {
+                            bytes += body.data.len();
+                            bodies.push((location, body));
+                        }
+                    }
+                    Ok(_) => {}
+                    Err(error) => failed = Some(error),
+                },
+            }
+            !ended && failed.is_none() && bytes < most && looked < MAX_RECORDS_PER_STEP
+        });
+        if let Some(error) = failed {
+            return Err(error.into());
+        }
+        if let Err(error) = walked {
+            tracing::error!(segment = job.source, %error, "a segment cannot be read to its end");
+            ended = true;
+        }
+        if bodies.is_empty() {
+            return Ok((!ended).then_some(Step::Worked { bytes: 0 }));
+        }
+        let wanted = bodies.len();
+        let moves = self.write(job.generation, bodies)?;
+        Ok(Some(match moves.moves.len() == wanted {
+            true => Step::Moved(moves),
+            false => Step::NoRoom(moves),
+        }))
+    }
+
+    /// Makes copies durable.
+    pub(super) fn write(
+        &mut self,
+        generation: u32,
+        bodies: Vec<(Location, RelocatedEntry)>,
+    ) -> Result<MoveBatch, CollectError> {
+        let (from, bodies): (Vec<_>, Vec<_>) = bodies.into_iter().unzip();
+        let copies = self
+            .writer
+            .write(generation, &bodies)
+            .map_err(CollectError::Write)?;
+        let places = from.into_iter().zip(copies.locations);
+        let moves: Vec<Move> = places
+            .zip(&bodies)
+            .map(|((from, to), body)| Move {
+                replica: body.group,
+                index: body.index,
+                from,
+                to,
+            })
+            .collect();
+        self.number += 1;
+        let copied = moves
+            .iter()
+            .map(|it| u64::from(it.to.data_len) + super::plan::COPY_OVERHEAD);
+        self.copied_bytes += copied.sum::<u64>();
+        Ok(MoveBatch {
+            number: self.number,
+            moves,
+            pin: copies.pin,
+        })
+    }
+}
+
+/// Progress of checking one segment against its metadata rows.
+#[derive(Debug)]
+struct Examination {
+    pub segment: u64,
+    /// If set, the segment is being collected and readable bodies are copied to this generation.
+    pub generation: Option<u32>,
+    pub from: (u32, u64),
+    pub damaged: usize,
+}
+
+/// A source that is being copied.
+#[derive(Debug)]
+struct Job {
+    pub source: u64,
+    pub generation: u32,
+    pub walk: SegmentCursor,
+}
+
+fn next_key(replica: u32, index: u64) -> (u32, u64) {
+    match index.checked_add(1) {
+        Some(next) => (replica, next),
+        None => (replica.saturating_add(1), 0),
+    }
 }

@@ -33,7 +33,6 @@
 
 mod copy;
 mod engine;
-mod examine;
 mod pace;
 mod plan;
 mod read;
@@ -44,6 +43,10 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use wal::Location;
+
+use crate::state::SegmentLiveData;
+
 pub use crate::state::BodyIndex;
 pub use copy::{CollectError, edge_digest, read_verified_body};
 pub use engine::{Collector, CollectorStats, SpaceUsage, Step};
@@ -51,9 +54,6 @@ pub use pace::ByteThrottle;
 pub use plan::{CollectionChoice, DISK_PRESSURE_PERCENT, Planner, RETENTION_REASONS};
 pub use read::{BodyReadError, BodyReader};
 pub use scrub::Scrubber;
-
-use crate::state::SegmentLiveData;
-use wal::Location;
 
 /// A durable copy of a body. The row pointing to `from` must be updated to `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -28,12 +28,12 @@ pub struct Limits {
     /// Maximum in-flight append messages per follower: 32 MiB with the default `message_bytes`.
     pub inflight_messages: usize,
     /// Maximum bytes proposed but not yet dispatched for apply; further proposals get
-    /// `UnresponsiveReviewer`. Part of the node's 64 MiB admission limit.
+    /// `Busy`. Part of the node's 64 MiB admission limit.
     pub uncommitted_bytes: u64,
     /// Maximum bytes in one apply batch.
     pub committed_bytes_per_ready: u64,
     /// Maximum bytes dispatched but not yet applied. Beyond this a leader responds
-    /// `UnresponsiveReviewer` and a follower drops appends.
+    /// `Busy` and a follower drops appends.
     pub unapplied_bytes: u64,
     /// Entries in one proposal to Raft.
     pub proposal_entries: usize,

@@ -1,19 +1,77 @@
-//! The `Group` type: its state, construction and input handling.
+//! [`Group`], one replica of a Raft group: inputs, proposals, `Ready` handling, membership changes
+//! and snapshots.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use raft::eraftpb::{ConfState, HardState as RaftHardState, Message, MessageType};
-use raft::{Config, GetEntriesContext, RawNode, StateRole};
-use wal::{HardState, Location};
+use protobuf::Message as _;
+use raft::eraftpb::{
+    ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
+    Entry, EntryType, HardState as RaftHardState, Message, MessageType, Snapshot,
+};
+use raft::{Config, GetEntriesContext, ProgressState, RawNode, SnapshotStatus, StateRole};
+use wal::{EntryKind, HardState, Location, WriteTask};
 
-use super::{AbortReason, Ack, Action, GroupConfig, Input, Membership, Role, StartError};
-use crate::storage::{GroupLog, hard_state_from_log};
+use super::planted::Mutation;
+use super::snapshot::{
+    CREDIT_MAX, IncomingSnapshot, OutgoingSnapshot, SnapshotAction, SnapshotInput,
+};
+use super::steps::{MembershipStep, PeerView, Plan, next_step};
+use super::{
+    AbortReason, Ack, Action, Committed, FetchEntry, GroupConfig, GroupStatus, Input, Membership,
+    PeerStatus, Proposal, ProposalRejection, Role, SnapshotMeta, StartError,
+};
+use crate::storage::{FetchRequest, GroupLog, hard_state_from_log, hard_state_to_log, to_log};
 use crate::trace;
+use crate::wire::snapshot as wire;
 
 /// Number of applied entries kept in the cache. A follower is rarely further behind a new leader;
 /// if it is, entries are read from disk.
 const CACHED_APPLIED_ENTRIES: u64 = 32;
+
+/// Maximum concurrent log reads for a group's lagging followers. Each is one message in size, so
+/// this bounds memory.
+const FETCHES_MAX: usize = 4;
+
+/// Maximum waiters per read. A group has fewer replicas, so more would be duplicates.
+const FETCH_CONTEXTS_MAX: usize = 16;
+
+/// Election timeouts a write may stay pending before leadership is transferred.
+const LATE_ELECTION_TIMEOUTS: u64 = 2;
+
+/// Ticks between transfer attempts by a leader with a full disk: one second. Avoids an election
+/// storm if the successor is full too.
+const FULL_DISK_TRANSFER_TICKS: u64 = 20;
+
+/// Ticks after which a snapshot that Raft has not picked up is dropped: 30 s. Raft asks on every
+/// heartbeat response, so the follower must be gone.
+const OFFER_TICKS: u64 = 600;
+
+/// Initial backoff in ticks after a failed snapshot, doubling up to [`RETRY_TICKS_MAX`]. Avoids
+/// retrying a follower with a full disk on every heartbeat.
+const RETRY_TICKS: u64 = 20;
+
+/// See [`RETRY_TICKS`]: half a minute.
+const RETRY_TICKS_MAX: u64 = 600;
+
+/// Ticks between reconciliation checks: 200 ms.
+const STEP_TICKS: u64 = 4;
+
+/// Ticks for which a learner must have been caught up before it is promoted (raft-rs#457): one
+/// second.
+const CAUGHT_UP_TICKS: u64 = 20;
+
+/// Ticks the preferred leader must be healthy before receiving leadership: five seconds. A
+/// restarted node has other work first, and each transfer rejects proposals for about as long as an
+/// election.
+const FIT_TICKS: u64 = 100;
+
+/// Ticks between attempts to transfer leadership to the preferred leader: ten seconds, since
+/// nothing waits for it.
+const TRANSFER_RETRY_TICKS: u64 = 200;
+
+/// Ticks between transfer attempts by a leader that is being removed: two seconds.
+const OUTGOING_LEADER_RETRY_TICKS: u64 = 40;
 
 /// A proposal that is not committed yet.
 #[derive(Clone, Copy, Debug)]
@@ -52,39 +110,39 @@ pub struct Group {
     pub(super) actions: Vec<Action>,
     /// Proposals by index.
     pub(super) waiters: BTreeMap<u64, Waiter>,
-    pub(super) unpersisted: VecDeque<Unpersisted>,
+    unpersisted: VecDeque<Unpersisted>,
     /// Number of the last `Ready` whose new term or vote is not yet durable, or 0.
-    pub(super) unsynced_vote: u64,
+    unsynced_vote: u64,
     /// Leader messages held back until `unsynced_vote` is durable.
-    pub(super) held_messages: Vec<Message>,
+    held_messages: Vec<Message>,
     /// A commit index update to piggyback on the next write. Nothing waits for it.
-    pub(super) deferred_commit: Option<HardState>,
-    pub(super) role_state: RoleState,
+    deferred_commit: Option<HardState>,
+    role_state: RoleState,
     /// This leader's first entry.
-    pub(super) noop: Option<u64>,
-    pub(super) ticks: u64,
+    noop: Option<u64>,
+    ticks: u64,
     /// Last index dispatched to the state machine.
-    pub(super) dispatched_index: u64,
+    dispatched_index: u64,
     /// (index, bytes) of entries dispatched but not yet applied, oldest first.
-    pub(super) unapplied: VecDeque<(u64, u64)>,
+    unapplied: VecDeque<(u64, u64)>,
     pub(super) unapplied_bytes: u64,
     /// Tick of the last message from each peer.
-    pub(super) last_heard: BTreeMap<u64, u64>,
+    last_heard: BTreeMap<u64, u64>,
     /// Tick of the last message from a current leader.
-    pub(super) last_leader_contact: Option<u64>,
+    last_leader_contact: Option<u64>,
     pub(super) needs_snapshot: BTreeSet<u64>,
     /// Index persisted by every member that the log waits for. Truncation does not pass it.
-    pub(super) truncation_floor: u64,
+    truncation_floor: u64,
     /// Peers with a full disk, possibly including this one.
     pub(super) full: BTreeSet<u64>,
     /// Each peer's matched index and the tick at which it was first seen.
-    pub(super) last_progress: BTreeMap<u64, (u64, u64)>,
-    pub(super) fetches: BTreeMap<u64, PendingFetch>,
-    pub(super) next_fetch: u64,
+    last_progress: BTreeMap<u64, (u64, u64)>,
+    fetches: BTreeMap<u64, PendingFetch>,
+    next_fetch: u64,
     pub(super) members: Membership,
-    pub(super) steps: super::steps::MembershipReconciler,
-    pub(super) snapshots: super::snapshot::Snapshots,
-    pub(super) stopped: bool,
+    steps: super::steps::MembershipReconciler,
+    snapshots: super::snapshot::Snapshots,
+    stopped: bool,
     #[cfg(feature = "planted-bugs")]
     pub(super) mutation: Option<super::Mutation>,
     #[cfg(feature = "planted-bugs")]
@@ -277,7 +335,7 @@ impl Group {
                 .is_some_and(|at| self.ticks - at <= lately)
     }
 
-    pub(super) fn is_leader(&self) -> bool {
+    fn is_leader(&self) -> bool {
         self.raw.raft.state == StateRole::Leader
     }
 
@@ -332,6 +390,10 @@ impl Group {
             self.unapplied_bytes -= bytes;
             self.unapplied.pop_front();
         }
+        debug_assert!(
+            !self.unapplied.is_empty() || self.unapplied_bytes == 0,
+            "bytes count as unapplied although every entry is applied"
+        );
         self.raw.advance_apply_to(index);
         // Evict early: memory reused soon is still in the CPU cache and is not returned to the OS
         // in between.
@@ -371,7 +433,7 @@ impl Group {
         self.stopped = true;
     }
 
-    pub(super) fn abort(&mut self, reason: AbortReason) {
+    fn abort(&mut self, reason: AbortReason) {
         tracing::error!(
             group = self.config.group,
             peer = self.config.peer_id,
@@ -381,12 +443,1343 @@ impl Group {
         self.actions.push(Action::Abort { reason });
     }
 
-    pub(super) fn fail_waiters(&mut self) {
+    fn fail_waiters(&mut self) {
         let waiters = std::mem::take(&mut self.waiters);
         self.actions
             .extend(waiters.into_values().map(|waiter| Action::Unknown {
                 ticket: waiter.ticket,
             }));
+    }
+}
+
+/// Proposal handling: assigns log indexes to proposals and responds once they commit.
+impl Group {
+    fn propose(&mut self, proposals: Vec<Proposal>) {
+        // A follower would forward proposals to the leader, and a leader that is leaving would drop
+        // them.
+        let leaving = self.raw.raft.lead_transferee;
+        if !self.is_leader() || leaving.is_some() {
+            let leader = leaving.or(Some(self.raw.raft.leader_id).filter(|&leader| leader != 0));
+            return self.refuse(proposals, ProposalRejection::NotLeader { leader });
+        }
+        if self.unapplied_bytes > self.config.limits.unapplied_bytes {
+            return self.refuse(proposals, ProposalRejection::Busy);
+        }
+        let (proposals, slowed) = self.throttle_proposals(proposals);
+        self.refuse(slowed, ProposalRejection::Busy);
+        let (max_entries, max_bytes) = (
+            self.config.limits.proposal_entries,
+            self.config.limits.proposal_bytes,
+        );
+        let mut batch: Vec<Proposal> = Vec::new();
+        let mut bytes = 0;
+        for proposal in proposals {
+            let more = proposal.context.len() + proposal.data.len();
+            if !batch.is_empty() && (batch.len() >= max_entries || bytes + more > max_bytes) {
+                self.propose_batch(std::mem::take(&mut batch));
+                bytes = 0;
+            }
+            bytes += more;
+            batch.push(proposal);
+        }
+        if !batch.is_empty() {
+            self.propose_batch(batch);
+        }
+    }
+
+    /// Proposes a batch in one message. raft-rs returns no index; the entries are either at the end
+    /// of the log or dropped.
+    fn propose_batch(&mut self, batch: Vec<Proposal>) {
+        let mut message = Message::default();
+        message.set_msg_type(MessageType::MsgPropose);
+        message.from = self.config.peer_id;
+        let entry = |proposal: &Proposal| Entry {
+            context: proposal.context.clone(),
+            data: proposal.data.clone(),
+            ..Entry::default()
+        };
+        message.set_entries(batch.iter().map(entry).collect::<Vec<_>>().into());
+        let before = self.raw.raft.raft_log.last_index();
+        let outcome = self.raw.step(message);
+        let after = self.raw.raft.raft_log.last_index();
+        match outcome {
+            Ok(()) if after == before + batch.len() as u64 => {
+                let term = self.raw.raft.term;
+                for (
+                    index,
+                    Proposal {
+                        ticket,
+                        ack,
+                        urgent,
+                        ..
+                    },
+                ) in (before + 1..).zip(batch)
+                {
+                    self.waiters.insert(
+                        index,
+                        Waiter {
+                            term,
+                            ticket,
+                            ack,
+                            urgent,
+                        },
+                    );
+                }
+            }
+            Err(raft::Error::ProposalDropped) if after == before => {
+                self.refuse(batch, ProposalRejection::Busy);
+            }
+            _ => {
+                let tickets = batch.into_iter().map(|proposal| proposal.ticket);
+                self.actions
+                    .extend(tickets.map(|ticket| Action::Unknown { ticket }));
+            }
+        }
+    }
+
+    fn refuse(&mut self, proposals: Vec<Proposal>, reason: ProposalRejection) {
+        let tickets = proposals.into_iter().map(|proposal| proposal.ticket);
+        self.actions
+            .extend(tickets.map(|ticket| Action::Refused { ticket, reason }));
+    }
+
+    /// Responds to committed proposals. The commit index may be ahead of the local disk, since only
+    /// a majority is needed.
+    fn answer_waiters(&mut self) {
+        if self.planted(Mutation::Fifo) {
+            return self.answer_in_order();
+        }
+        let log = &self.raw.raft.raft_log;
+        let reached = if self.planted(Mutation::AckProposed) {
+            log.last_index()
+        } else if self.planted(Mutation::AckLocal) {
+            log.persisted
+        } else {
+            log.committed
+        };
+        while let Some(first) = self.waiters.first_entry() {
+            if *first.key() > reached {
+                break;
+            }
+            let (index, waiter) = first.remove_entry();
+            // Check the term too: a later leader may have overwritten this index.
+            let ours = self
+                .raw
+                .raft
+                .raft_log
+                .term(index)
+                .is_ok_and(|term| term == waiter.term)
+                || self.planted(Mutation::NoTermCheck);
+            let Waiter { ticket, ack, .. } = waiter;
+            self.actions.push(if ours {
+                Action::Committed { ticket, index, ack }
+            } else {
+                Action::Unknown { ticket }
+            });
+        }
+    }
+}
+
+/// Processes a raft-rs `Ready` in a crash-safe order.
+///
+/// 1. Follower append responses and votes are sent only once their `Ready` is durable. A `Ready`
+///    without a write waits for the last one with a write.
+/// 2. A leader may send messages before its own fsync, but not while its term or vote is not
+///    durable.
+/// 3. Heartbeat responses say nothing about the log, so they also wait only for the term and vote.
+/// 4. Entries are readable before `advance_append_async`.
+/// 5. A proposal's commit is reported before its entry is dispatched to the state machine.
+impl Group {
+    fn process_readies(&mut self) {
+        // A commit index can move without a Ready (a write that became durable): answers do not
+        // wait for one.
+        while !self.stopped && self.raw.has_ready() {
+            self.process_ready();
+        }
+        if !self.stopped {
+            self.update_role_state();
+            self.collect_fetches();
+            self.collect_snapshots();
+        }
+    }
+
+    /// Between `ready()` and `advance_append_async` nothing else may touch Raft.
+    fn process_ready(&mut self) {
+        let mut ready = self.raw.ready();
+        let number = ready.number();
+        let must_sync = ready.must_sync();
+        let hard_state = ready.hs().cloned();
+        let now = ready.take_messages();
+        let later = ready.take_persisted_messages();
+        let entries = ready.take_entries();
+        let committed = ready.take_committed_entries();
+        let snapshot = Some(ready.snapshot().clone()).filter(|s| !s.is_empty());
+
+        let log = self.raw.mut_store();
+        if let Some(new) = &hard_state {
+            if term_or_vote_changed(log.hard_state(), new) {
+                self.unsynced_vote = number;
+            }
+            log.set_hard_state(new.clone());
+        }
+        if let Some(snapshot) = &snapshot {
+            self.members = log.reset_to(snapshot);
+            self.dispatched_index = snapshot.get_metadata().index;
+        }
+        log.truncate_and_append(number, &entries);
+        self.raw.advance_append_async(ready);
+        if snapshot.is_some() {
+            self.sync_peer_tracking();
+        }
+
+        self.send_early(now);
+        let later = self.split_heartbeat_responses(later);
+        if must_sync {
+            self.submit(number, entries, hard_state, later, snapshot);
+        } else {
+            self.advance_without_write(number, hard_state, later);
+        }
+        self.update_role_state();
+        self.dispatch_committed(committed);
+    }
+
+    /// Sends a leader's messages without waiting for fsync, unless its term or vote is not yet
+    /// durable.
+    fn send_early(&mut self, messages: Vec<Message>) {
+        if self.unsynced_vote > 0 && !self.planted(Mutation::NoGate) {
+            self.held_messages.extend(messages);
+        } else {
+            self.send(messages);
+        }
+    }
+
+    fn split_heartbeat_responses(&mut self, messages: Vec<Message>) -> Vec<Message> {
+        if self.unsynced_vote > 0 {
+            return messages;
+        }
+        let (responses, rest) = messages
+            .into_iter()
+            .partition(|message| message.get_msg_type() == MessageType::MsgHeartbeatResponse);
+        self.send(responses);
+        rest
+    }
+
+    /// Submits the write of a `Ready`, holding its messages until it is durable.
+    fn submit(
+        &mut self,
+        number: u64,
+        entries: Vec<Entry>,
+        hard_state: Option<RaftHardState>,
+        messages: Vec<Message>,
+        snapshot: Option<Snapshot>,
+    ) {
+        let late_commit = self.deferred_commit.take();
+        let early = self.planted(Mutation::FollowerEarly)
+            || (self.planted(Mutation::TermVoteNotWaited) && entries.is_empty());
+        let messages = if early {
+            self.send(messages);
+            Vec::new()
+        } else {
+            messages
+        };
+        self.unpersisted.push_back(Unpersisted {
+            number,
+            last: number,
+            messages,
+            since: self.ticks,
+        });
+        let task = WriteTask {
+            group: self.config.log_group,
+            number,
+            reset: snapshot.as_ref().map(|snapshot| {
+                let of = snapshot.get_metadata();
+                (of.index, of.term)
+            }),
+            urgent: entries.iter().all(|entry| self.is_urgent(entry)),
+            entries: entries.iter().map(to_log).collect(),
+            hard_state: hard_state.as_ref().map(hard_state_to_log).or(late_commit),
+        };
+        self.write_or_install(task, snapshot);
+    }
+
+    /// Returns whether an entry may use reserved disk space. A leader knows from the proposal; a
+    /// follower inspects the entry. Membership changes are urgent, because replacing a replica
+    /// relieves a full disk.
+    fn is_urgent(&self, entry: &Entry) -> bool {
+        match self.waiters.get(&entry.index) {
+            Some(waiter) => waiter.urgent,
+            None => {
+                entry.data.is_empty()
+                    || entry.get_entry_type() != EntryType::EntryNormal
+                    || !(self.config.carries_mail)(&entry.context)
+            }
+        }
+    }
+
+    /// Handles a `Ready` without a write. Its hard state can only carry a new commit index, which
+    /// is deferred to the next write.
+    fn advance_without_write(
+        &mut self,
+        number: u64,
+        hard_state: Option<RaftHardState>,
+        messages: Vec<Message>,
+    ) {
+        if let Some(hard_state) = hard_state {
+            self.deferred_commit = Some(hard_state_to_log(&hard_state));
+        }
+        let overtake = self.planted(Mutation::EmptyEarly);
+        match self.unpersisted.back_mut() {
+            None => {
+                self.send(messages);
+                self.raw.on_persist_ready(number);
+            }
+            Some(before) => {
+                before.last = number;
+                if overtake {
+                    self.send(messages);
+                } else {
+                    before.messages.extend(messages);
+                }
+            }
+        }
+    }
+
+    fn persisted(&mut self, number: u64, locations: &[(u64, Location)]) {
+        self.raw.mut_store().set_locations(number, locations);
+        let mut reached = 0;
+        let mut messages = Vec::new();
+        while let Some(first) = self
+            .unpersisted
+            .pop_front_if(|first| first.number <= number)
+        {
+            reached = first.last;
+            messages.extend(first.messages);
+        }
+        if reached > 0 {
+            self.raw.on_persist_ready(reached);
+        }
+        if self.unsynced_vote > 0 && self.unsynced_vote <= number {
+            self.unsynced_vote = 0;
+            messages.append(&mut self.held_messages);
+        }
+        self.send(messages);
+        self.end_install(number);
+    }
+
+    fn send(&mut self, mut messages: Vec<Message>) {
+        self.hold_snapshots(&mut messages);
+        if messages.is_empty() {
+            return;
+        }
+        for message in &mut messages {
+            self.attach_floor(message);
+        }
+        match self.actions.last_mut() {
+            Some(Action::Send(before)) => before.extend(messages),
+            _ => self.actions.push(Action::Send(messages)),
+        }
+    }
+
+    /// Responds to committed proposals and reports any change of role, term or leader.
+    fn update_role_state(&mut self) {
+        self.answer_waiters();
+        let raft = &self.raw.raft;
+        let now = RoleState {
+            role: match raft.state {
+                StateRole::Leader => Role::Leader,
+                StateRole::Follower => Role::Follower,
+                StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
+            },
+            term: raft.term,
+            leader: Some(raft.leader_id).filter(|&leader| leader != 0),
+        };
+        if now == self.role_state {
+            return;
+        }
+        let led = self.role_state.role == Role::Leader;
+        let leads = now.role == Role::Leader;
+        if led && (!leads || now.term != self.role_state.term) {
+            self.step_down();
+        }
+        if leads && (!led || now.term != self.role_state.term) {
+            self.on_become_leader();
+        }
+        self.role_state = now;
+        let RoleState { role, term, leader } = now;
+        self.actions.push(Action::Role {
+            role,
+            term,
+            leader,
+            noop: self.noop,
+        });
+    }
+
+    fn step_down(&mut self) {
+        self.noop = None;
+        self.drop_snapshots(|_| true);
+        self.raw.mut_store().pin_from(u64::MAX);
+        if !self.planted(Mutation::NoTermCheck) && !self.planted(Mutation::Fifo) {
+            self.fail_waiters();
+        }
+    }
+
+    fn on_become_leader(&mut self) {
+        // Proposals from the same batch of inputs may already follow the no-op entry.
+        let term = self.raw.raft.term;
+        let last = self.raw.raft.raft_log.last_index();
+        let own = |index: &u64| {
+            self.raw
+                .raft
+                .raft_log
+                .term(*index)
+                .is_ok_and(|of| of == term)
+        };
+        self.noop = (self.dispatched_index + 1..=last)
+            .rev()
+            .take_while(own)
+            .last();
+        self.raw.mut_store().pin_from(self.dispatched_index + 1);
+        self.init_leader_state();
+    }
+
+    fn dispatch_committed(&mut self, entries: Vec<Entry>) {
+        let Some(last) = entries.last() else { return };
+        debug_assert!(
+            entries[0].index > self.dispatched_index,
+            "entry {} is dispatched twice",
+            entries[0].index
+        );
+        debug_assert!(
+            last.index <= self.raw.raft.raft_log.committed,
+            "entry {} is dispatched before it is committed",
+            last.index
+        );
+        self.dispatched_index = last.index;
+        let mut committed = Vec::with_capacity(entries.len());
+        for entry in entries {
+            if entry.get_entry_type() != EntryType::EntryNormal && !self.change_members(&entry) {
+                let (group, index) = (self.config.group, entry.index);
+                return self.abort(AbortReason::BadConfChange { group, index });
+            }
+            committed.push(self.committed(entry));
+        }
+        if self.is_leader() {
+            self.raw.mut_store().pin_from(self.dispatched_index + 1);
+        }
+        self.actions.push(Action::Apply(committed));
+    }
+
+    fn committed(&mut self, entry: Entry) -> Committed {
+        let log = self.raw.store();
+        let slot = log.slot(entry.index);
+        let bytes = slot.map_or(0, |slot| slot.bytes());
+        let payload = log.cached(entry.index);
+        let (context, data) =
+            payload.map_or((None, None), |(context, data)| (Some(context), Some(data)));
+        let committed = Committed {
+            index: entry.index,
+            term: entry.term,
+            kind: slot.map_or(EntryKind::Normal, |slot| slot.kind),
+            context,
+            data,
+            data_len: slot.map_or(0, |slot| slot.data_len),
+            location: log.location(entry.index),
+        };
+        self.unapplied.push_back((entry.index, bytes));
+        self.unapplied_bytes += bytes;
+        committed
+    }
+
+    /// Applies a committed membership change to raft-rs on dispatch. The driver persists it with
+    /// the applied index, so a restart either has it or replays it.
+    fn change_members(&mut self, entry: &Entry) -> bool {
+        let outcome = match entry.get_entry_type() {
+            EntryType::EntryConfChange => ConfChange::parse_from_bytes(&entry.data)
+                .map(|change| self.raw.apply_conf_change(&change)),
+            _ => ConfChangeV2::parse_from_bytes(&entry.data)
+                .map(|change| self.raw.apply_conf_change(&change)),
+        };
+        let Ok(Ok(state)) = outcome else { return false };
+        self.members = Membership::from(&state);
+        self.raw.mut_store().set_conf_state(state);
+        self.sync_peer_tracking();
+        let members = self.members.clone();
+        self.actions.push(Action::ConfChanged {
+            index: entry.index,
+            members,
+        });
+        true
+    }
+}
+
+/// Peer tracking: replication lag, the log entries peers still need, and catch-up reads.
+impl Group {
+    /// Resets peer tracking for a new leader, counting each peer's silence from now.
+    fn init_leader_state(&mut self) {
+        let peers: Vec<u64> = self.raw.raft.prs().iter().map(|(&peer, _)| peer).collect();
+        for peer in peers {
+            self.last_heard.insert(peer, self.ticks);
+        }
+        self.needs_snapshot.clear();
+        self.last_progress.clear();
+        self.reset_reconciler();
+        self.pace_full_peers();
+    }
+
+    /// Updates peer tracking after a membership change: starts tracking new members and forgets
+    /// removed ones.
+    fn sync_peer_tracking(&mut self) {
+        let peers: BTreeSet<u64> = self.raw.raft.prs().iter().map(|(&peer, _)| peer).collect();
+        for peer in &peers {
+            self.last_heard.entry(*peer).or_insert(self.ticks);
+        }
+        self.last_heard.retain(|peer, _| peers.contains(peer));
+        self.needs_snapshot.retain(|peer| peers.contains(peer));
+        self.last_progress.retain(|peer, _| peers.contains(peer));
+        self.drop_snapshots(|peer| !peers.contains(&peer));
+        self.pace_full_peers();
+    }
+
+    /// Keeps `next_idx` above the matched index. raft-rs 0.7 moves it back on a late rejection of
+    /// an append that was since resent and accepted. If the log is truncated there, the follower
+    /// would wait for a snapshot forever.
+    fn never_send_below_match(&mut self, peer: u64) {
+        if let Some(progress) = self.raw.raft.mut_prs().get_mut(peer)
+            && progress.next_idx <= progress.matched
+        {
+            progress.next_idx = progress.matched + 1;
+        }
+    }
+
+    fn peer_full(&mut self, peer: u64, full: bool) {
+        let changed = if full {
+            self.full.insert(peer)
+        } else {
+            self.full.remove(&peer)
+        };
+        if !changed {
+            return;
+        }
+        if peer == self.config.peer_id && !full {
+            // Time spent waiting for space does not count as a disk stall.
+            for waits in &mut self.unpersisted {
+                waits.since = self.ticks;
+            }
+        }
+        self.pace_full_peers();
+    }
+
+    /// Returns whether no majority of voters has disk space. The state thread then rejects new
+    /// mail, and remaining proposals free space.
+    pub(super) fn majority_full(&self) -> bool {
+        let voters = &self.members.voters;
+        let full = voters.iter().filter(|peer| self.full.contains(peer));
+        crate::majority_full(voters.len(), full.count())
+    }
+
+    /// Pauses replication to full followers while the others form a majority. Otherwise they must
+    /// receive everything, or no settle could commit and no disk would regain space.
+    fn pace_full_peers(&mut self) {
+        let spare = !self.majority_full();
+        let peers: Vec<u64> = self.raw.raft.prs().iter().map(|(&peer, _)| peer).collect();
+        for peer in peers {
+            let inflight = match spare && self.full.contains(&peer) {
+                true => 0,
+                false => self.config.limits.inflight_messages,
+            };
+            if peer != self.config.peer_id {
+                self.raw.raft.adjust_max_inflight_msgs(peer, inflight);
+            }
+        }
+    }
+
+    fn transfer_leader(&mut self, to: Option<u64>) {
+        if !self.is_leader() {
+            return;
+        }
+        let voter = |peer: &u64| self.members.voters.contains(peer);
+        let to = to.or_else(|| self.furthest_follower());
+        if let Some(to) = to.filter(|to| *to != self.config.peer_id && voter(to)) {
+            self.raw.transfer_leader(to);
+        }
+    }
+
+    /// Returns the responsive voter with the longest log.
+    fn furthest_follower(&self) -> Option<u64> {
+        let peers = self.raw.raft.prs().iter();
+        let others = peers.filter(|&(&peer, progress)| {
+            peer != self.config.peer_id
+                && (progress.recent_active || self.is_alive(peer))
+                && self.members.voters.contains(&peer)
+                && !self.full.contains(&peer)
+        });
+        // raft-rs clears `recent_active` on each quorum check. Until new responses arrive, prefer
+        // the most recently heard peer.
+        let heard = |peer, active| match active {
+            true => u64::MAX,
+            false => self.last_heard.get(&peer).copied().unwrap_or(0),
+        };
+        // Break ties by the lower ID, for determinism.
+        others
+            .map(|(&peer, it)| (heard(peer, it.recent_active), it.matched, u64::MAX - peer))
+            .max()
+            .map(|(.., peer)| u64::MAX - peer)
+    }
+
+    pub(super) fn truncate(&mut self, upto: u64, over_budget: bool) {
+        self.snapshots.over_budget = over_budget;
+        if self.is_leader() {
+            self.raise_floor(over_budget);
+        }
+        // Keep the entries after any in-flight snapshot. It reflects this replica's durable state,
+        // which may be behind all other replicas.
+        let held = match self.planted(Mutation::TruncatesPast) {
+            true => u64::MAX,
+            false => self.snapshots.min_outgoing_index(),
+        };
+        let applied = self.raw.raft.raft_log.applied();
+        let upto = upto.min(applied).min(self.truncation_floor).min(held);
+        if upto >= self.raw.store().first() {
+            self.raw.mut_store().truncate_to(upto);
+            self.actions.push(Action::Truncated {
+                first: self.raw.store().first(),
+            });
+        }
+    }
+
+    /// Advances the truncation floor to the slowest replica, since keeping entries is cheaper than
+    /// a snapshot. When over the disk budget, a replica that is long unresponsive or stuck on a
+    /// full disk is skipped. It later gets a snapshot, and truncation waits while that is in
+    /// flight.
+    fn raise_floor(&mut self, over_budget: bool) {
+        let silent = self.config.limits.silent_ticks;
+        let first = self.raw.store().first();
+        let mut floor = u64::MAX;
+        let progress: Vec<(u64, u64)> = self
+            .raw
+            .raft
+            .prs()
+            .iter()
+            .map(|(&peer, progress)| (peer, progress.matched))
+            .collect();
+        for (peer, matched) in progress {
+            let own = peer == self.config.peer_id;
+            let quiet = self.ticks - self.last_heard.get(&peer).copied().unwrap_or(0);
+            let stuck = !own && self.is_stuck(peer, matched);
+            if !own && over_budget && (quiet >= silent || stuck) {
+                if self.needs_snapshot.insert(peer) {
+                    let group = self.config.group;
+                    tracing::warn!(
+                        group,
+                        peer,
+                        stuck,
+                        "a replica is left behind to make room, and gets a snapshot when it answers and has room: its disk \
+                         is full and the others' too, or it was silent for too long"
+                    );
+                }
+            } else if matched + 1 >= first && quiet < silent && !stuck {
+                self.needs_snapshot.remove(&peer);
+            }
+            if let Some(index) = self.snapshot_at(peer, matched, over_budget && quiet >= silent) {
+                floor = floor.min(index);
+            } else if !self.needs_snapshot.contains(&peer) && !self.snapshots.wanted(peer) {
+                // Peers that need a snapshot anyway do not hold back truncation.
+                floor = floor.min(matched);
+            }
+        }
+        if floor != u64::MAX {
+            self.truncation_floor = self.truncation_floor.max(floor);
+        }
+    }
+
+    /// Returns whether a peer with a full disk has made no progress for
+    /// [`super::Limits::stuck_ticks`] while the local disk is also full, so that waiting would
+    /// block the group. Always false unless a majority without it has every committed entry.
+    fn is_stuck(&mut self, peer: u64, matched: u64) -> bool {
+        let advanced = self
+            .last_progress
+            .entry(peer)
+            .or_insert((matched, self.ticks));
+        if advanced.0 != matched {
+            *advanced = (matched, self.ticks);
+        }
+        let stalled = self.ticks - advanced.1 >= self.config.limits.stuck_ticks;
+        let full = self.full.contains(&peer) && self.full.contains(&self.config.peer_id);
+        let raft = &self.raw.raft;
+        let committed = raft.raft_log.committed;
+        let complete = self.members.voters.iter().filter(|&&voter| {
+            voter == self.config.peer_id
+                || voter != peer
+                    && raft
+                        .prs()
+                        .get(voter)
+                        .is_some_and(|p| p.matched >= committed)
+        });
+        stalled && full && matched < committed && complete.count() > self.members.voters.len() / 2
+    }
+
+    /// Adds the truncation floor to a heartbeat, since followers cannot see each other's progress.
+    /// It uses the context field, which Raft needs only for the unused ReadIndex.
+    fn attach_floor(&self, message: &mut Message) {
+        if message.get_msg_type() == MessageType::MsgHeartbeat && self.truncation_floor > 0 {
+            message.context = self.truncation_floor.to_be_bytes().to_vec().into();
+        }
+    }
+
+    fn extract_floor(&mut self, message: &mut Message) {
+        let context = std::mem::take(&mut message.context);
+        if message.term >= self.raw.raft.term
+            && let Ok(floor) = <[u8; 8]>::try_from(&context[..])
+        {
+            self.truncation_floor = self.truncation_floor.max(u64::from_be_bytes(floor));
+        }
+    }
+
+    /// Turns raft-rs cache misses into fetch actions for the driver.
+    fn collect_fetches(&mut self) {
+        for wanted in self.raw.mut_store().take_fetch_requests() {
+            let under_way = self.fetches.len();
+            let same = self
+                .fetches
+                .values_mut()
+                .find(|fetching| fetching.low == wanted.low);
+            match same {
+                Some(fetching) if fetching.contexts.len() < FETCH_CONTEXTS_MAX => {
+                    fetching.contexts.push(wanted.context);
+                }
+                None if under_way < FETCHES_MAX => self.begin_fetch(wanted),
+                // Raft asks again at the follower's next heartbeat response.
+                _ => {}
+            }
+        }
+    }
+
+    fn begin_fetch(&mut self, wanted: FetchRequest) {
+        let FetchRequest {
+            low,
+            high,
+            max_bytes,
+            context,
+        } = wanted;
+        let log = self.raw.store();
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        for index in low..high {
+            // An entry without a location is not yet durable, so raft-rs reads it from the cache.
+            let Some((slot, location)) = log
+                .slot(index)
+                .and_then(|slot| Some((slot, slot.location?)))
+            else {
+                break;
+            };
+            bytes += slot.bytes();
+            if !entries.is_empty() && bytes > max_bytes {
+                break;
+            }
+            entries.push((index, slot.term, location));
+        }
+        if entries.is_empty() {
+            return;
+        }
+        let id = self.next_fetch;
+        self.next_fetch += 1;
+        let reads = entries.iter().map(|&(index, term, location)| FetchEntry {
+            index,
+            term,
+            location,
+        });
+        self.actions.push(Action::Fetch {
+            id,
+            entries: reads.collect(),
+        });
+        let contexts: Vec<GetEntriesContext> = vec![context];
+        self.fetches.insert(
+            id,
+            PendingFetch {
+                low,
+                entries,
+                contexts,
+            },
+        );
+    }
+
+    /// Returns the status for the admin API. Copies less than the raft-rs status, so it is cheap
+    /// for any number of groups.
+    pub fn status(&self) -> GroupStatus {
+        let raft = &self.raw.raft;
+        let log = &raft.raft_log;
+        let mut peers: Vec<PeerStatus> = Vec::new();
+        if self.is_leader() {
+            let others = raft
+                .prs()
+                .iter()
+                .filter(|&(&peer, _)| peer != self.config.peer_id);
+            peers.extend(others.map(|(&peer, progress)| PeerStatus {
+                peer,
+                matched: progress.matched,
+                next: progress.next_idx,
+                state: match progress.state {
+                    ProgressState::Probe => "probe",
+                    ProgressState::Replicate => "replicate",
+                    ProgressState::Snapshot => "snapshot",
+                },
+                learner: self.members.learners.contains(&peer),
+                silent_ticks: self.ticks - self.last_heard.get(&peer).copied().unwrap_or(0),
+                needs_snapshot: self.needs_snapshot.contains(&peer) || self.snapshots.wanted(peer),
+                snapshot: self.snapshots.outgoing_id(peer),
+                full: self.full.contains(&peer),
+            }));
+            peers.sort_by_key(|peer| peer.peer);
+        }
+        GroupStatus {
+            group: self.config.group,
+            peer: self.config.peer_id,
+            role: self.role_state.role,
+            term: raft.term,
+            leader: self.role_state.leader,
+            first: self.raw.store().first(),
+            last: log.last_index(),
+            persisted: log.persisted,
+            committed: log.committed,
+            applied: log.applied(),
+            unapplied_bytes: self.unapplied_bytes,
+            disk_stalled: self.disk_stalled(),
+            members: self.members.clone(),
+            peers,
+        }
+    }
+}
+
+/// Tick handling and disk watchdogs. A leader with a hung disk but a working network would commit
+/// through its followers and never apply.
+impl Group {
+    pub(super) fn tick(&mut self) {
+        self.ticks += 1;
+        // Another group may need the room that this one does not use any more.
+        self.raw.mut_store().evict();
+        self.expire_offers();
+        self.refill_credit();
+        let age = self.oldest_write_age();
+        let full = self.full.contains(&self.config.peer_id);
+        // Writes to a full disk stay pending until there is space, which does not mean it is hung.
+        if age >= self.config.limits.hung_disk_ticks
+            && !full
+            && let Some(oldest) = self.unpersisted.front()
+        {
+            let (group, number) = (self.config.group, oldest.number);
+            return self.abort(AbortReason::DiskHung {
+                group,
+                number,
+                ticks: age,
+            });
+        }
+        if self.disk_stalled() {
+            if !self.is_leader() {
+                // Skipping the tick prevents campaigning. The replica still follows and votes as
+                // its disk allows.
+                return;
+            }
+            if self.raw.raft.lead_transferee.is_none() {
+                self.transfer_leader(None);
+            }
+        }
+        if self.is_installing() {
+            // Do not campaign while a snapshot is replacing the log.
+            return;
+        }
+        let spared = full && self.is_leader() && !self.majority_full();
+        if spared
+            && self.ticks.is_multiple_of(FULL_DISK_TRANSFER_TICKS)
+            && self.raw.raft.lead_transferee.is_none()
+        {
+            // A leader must write all mail, whereas replication to a full follower is paused.
+            self.transfer_leader(None);
+        }
+        self.raw.tick();
+        self.reconcile_membership();
+    }
+
+    /// Whether so many ticks without a message could start an election.
+    pub fn may_campaign_within(&self, ticks: usize) -> bool {
+        let silent = self.raw.raft.election_elapsed;
+        !self.is_leader() && silent + ticks >= self.config.election_ticks.start
+    }
+
+    /// Ticks since the oldest write that is not durable was submitted.
+    fn oldest_write_age(&self) -> u64 {
+        // Writes held for a snapshot installation are not waiting for the disk.
+        let submitted = self.unpersisted.front().filter(|_| !self.is_installing());
+        submitted.map_or(0, |oldest| self.ticks - oldest.since)
+    }
+
+    /// Returns whether a write has been pending for two election timeouts.
+    fn disk_stalled(&self) -> bool {
+        let election = self.config.election_ticks.start as u64;
+        self.oldest_write_age() >= LATE_ELECTION_TIMEOUTS * election
+    }
+}
+
+impl Group {
+    /// Returns whether a snapshot is being installed.
+    fn is_installing(&self) -> bool {
+        self.snapshots.installing.is_some()
+    }
+
+    pub(super) fn snapshot(&mut self, input: SnapshotInput) {
+        match input {
+            SnapshotInput::Made { to, made } => self.made(to, made),
+            SnapshotInput::Progress { octets } => {
+                // Allow appends at half the snapshot's rate, so the follower eventually catches up.
+                self.snapshots.credit = (self.snapshots.credit + octets / 2).min(CREDIT_MAX);
+                let sending = self.snapshots.sending.values_mut();
+                sending
+                    .filter(|sending| !sending.staged)
+                    .for_each(|sending| sending.bytes_sent += octets);
+            }
+            SnapshotInput::Sent { to, id, staged } => self.sent(to, id, staged),
+            SnapshotInput::Staged(message) => self.staged(message),
+            SnapshotInput::Installed { index } => self.installed(index),
+        }
+    }
+
+    fn act(&mut self, action: SnapshotAction) {
+        self.actions.push(Action::Snapshot(action));
+    }
+
+    /// Turns raft-rs snapshot requests into actions for the driver.
+    fn collect_snapshots(&mut self) {
+        for to in self.raw.mut_store().take_wanted_snapshots() {
+            let known = &self.snapshots;
+            let waits = known.backoff.get(&to).is_some_and(|w| self.ticks < w.0);
+            let busy = known.making.contains_key(&to)
+                || known.offered.contains_key(&to)
+                || known.outgoing_id(to).is_some();
+            if waits || busy || !self.is_leader() {
+                continue;
+            }
+            self.snapshots.making.insert(to, self.ticks);
+            self.act(SnapshotAction::Make { to });
+        }
+    }
+
+    fn made(&mut self, to: u64, made: Option<SnapshotMeta>) {
+        let requested = self.snapshots.making.remove(&to).is_some();
+        let Some(made) = made else {
+            self.snapshots
+                .backoff
+                .entry(to)
+                .or_insert((self.ticks + RETRY_TICKS, 0));
+            return;
+        };
+        let fits = made.index > 0 && made.index + 1 >= self.raw.store().first();
+        if !requested || !fits || !self.is_leader() {
+            return self.act(SnapshotAction::Drop { id: made.id });
+        }
+        // Raft picks up the snapshot on the next heartbeat response.
+        let manifest = wire::manifest(&made);
+        self.raw.mut_store().offer(to, wire::to_raft(&manifest));
+        self.snapshots.offered.insert(to, (made, self.ticks));
+    }
+
+    /// Removes snapshot messages from `messages`, to be sent out of band.
+    fn hold_snapshots(&mut self, messages: &mut Vec<Message>) {
+        let held = messages.extract_if(.., |m| m.get_msg_type() == MessageType::MsgSnapshot);
+        for message in held.collect::<Vec<_>>() {
+            let to = message.to;
+            self.raw.mut_store().withdraw(to);
+            let Some((made, _)) = self.snapshots.offered.remove(&to) else {
+                continue;
+            };
+            let (id, index) = (made.id, made.index);
+            let sending = OutgoingSnapshot {
+                id,
+                index,
+                staged: false,
+                since: self.ticks,
+                begun: self.ticks,
+                bytes_sent: 0,
+            };
+            self.snapshots.sending.insert(to, sending);
+            let message = Box::new(message);
+            self.act(SnapshotAction::Send { to, id, message });
+        }
+    }
+
+    fn sent(&mut self, to: u64, id: u64, staged: bool) {
+        let now = self.ticks;
+        let Some(sending) = self.snapshots.sending.get_mut(&to).filter(|s| s.id == id) else {
+            return;
+        };
+        if staged {
+            (sending.staged, sending.since) = (true, now);
+            self.snapshots.backoff.remove(&to);
+            self.raw.report_snapshot(to, SnapshotStatus::Finish);
+            return;
+        }
+        self.snapshots.sending.remove(&to);
+        let failures = self.snapshots.backoff.get(&to).map_or(0, |w| w.1);
+        let pause = (RETRY_TICKS << failures.min(8)).min(RETRY_TICKS_MAX);
+        self.snapshots
+            .backoff
+            .insert(to, (now + pause, failures + 1));
+        self.raw.report_snapshot(to, SnapshotStatus::Failure);
+    }
+
+    /// Returns the index up to which the log may be truncated while this peer has a snapshot in
+    /// flight. A peer that staged the snapshot and then went silent is ignored when space is
+    /// needed.
+    fn snapshot_at(&mut self, peer: u64, matched: u64, given_up: bool) -> Option<u64> {
+        if matched + 1 >= self.raw.store().first() {
+            // The log still has the entries the peer needs.
+            self.snapshots.backoff.remove(&peer);
+        }
+        if let Some((made, _)) = self.snapshots.offered.get(&peer) {
+            return Some(made.index.max(matched));
+        }
+        let sending = *self.snapshots.sending.get(&peer)?;
+        let late = self.ticks - sending.since >= self.config.limits.silent_ticks;
+        if sending.staged && (matched >= sending.index || given_up || late) {
+            self.snapshots.sending.remove(&peer);
+            return None;
+        }
+        Some(sending.index.max(matched))
+    }
+
+    /// Drops snapshots that Raft did not pick up in time.
+    fn expire_offers(&mut self) {
+        let (now, prs) = (self.ticks, self.raw.raft.prs());
+        // Once Raft is in this state the message is on its way out.
+        let taken = |peer: u64| {
+            prs.get(peer)
+                .is_some_and(|progress| progress.state == ProgressState::Snapshot)
+        };
+        let old: Vec<u64> = self
+            .snapshots
+            .offered
+            .iter()
+            .filter(|&(&peer, (_, since))| now - since >= OFFER_TICKS && !taken(peer))
+            .map(|(&peer, _)| peer)
+            .collect();
+        self.snapshots
+            .making
+            .retain(|_, since| now - *since < OFFER_TICKS);
+        for peer in old {
+            self.raw.mut_store().withdraw(peer);
+            if let Some((made, _)) = self.snapshots.offered.remove(&peer) {
+                self.act(SnapshotAction::Drop { id: made.id });
+            }
+        }
+    }
+
+    /// Drops outgoing snapshots for the matching peers, after this replica lost leadership or they
+    /// left the group.
+    fn drop_snapshots(&mut self, matches_peer: impl Fn(u64) -> bool) {
+        let known = &mut self.snapshots;
+        known.making.retain(|&peer, _| !matches_peer(peer));
+        known.backoff.retain(|&peer, _| !matches_peer(peer));
+        let offered: BTreeMap<_, _> = known
+            .offered
+            .extract_if(.., |&peer, _| matches_peer(peer))
+            .collect();
+        let sending: BTreeMap<_, _> = known
+            .sending
+            .extract_if(.., |&peer, _| matches_peer(peer))
+            .collect();
+        for &peer in offered.keys() {
+            self.raw.mut_store().withdraw(peer);
+        }
+        let offered = offered.into_values().map(|(made, _)| made.id);
+        let sending = sending.into_values().filter(|s| !s.staged).map(|s| s.id);
+        for id in offered.chain(sending).collect::<Vec<_>>() {
+            self.act(SnapshotAction::Drop { id });
+        }
+    }
+
+    /// Refills the append allowance at half the sending rate while a follower installs a snapshot,
+    /// since no progress is reported then.
+    fn refill_credit(&mut self) {
+        let known = &mut self.snapshots;
+        let staged = known.sending.values().filter(|sending| sending.staged);
+        if let Some(pace) = staged.map(OutgoingSnapshot::pace).min() {
+            known.credit = (known.credit + pace).min(CREDIT_MAX);
+        }
+    }
+
+    /// Splits proposals into accepted and throttled. When over the disk budget, new mail must not
+    /// outpace a snapshot that blocks truncation, until its receiver has caught up. Settles and
+    /// lease grants free space and are always accepted.
+    fn throttle_proposals(&mut self, proposals: Vec<Proposal>) -> (Vec<Proposal>, Vec<Proposal>) {
+        let prs = self.raw.raft.prs();
+        let lacks = |(&peer, sending): (&u64, &OutgoingSnapshot)| {
+            let matched = prs.get(peer).map_or(0, |progress| progress.matched);
+            !sending.staged || matched < sending.index
+        };
+        if !self.snapshots.over_budget || !self.snapshots.sending.iter().any(lacks) {
+            return (proposals, Vec::new());
+        }
+        let credit = &mut self.snapshots.credit;
+        proposals.into_iter().partition(|proposal| {
+            let pays = !proposal.urgent && !proposal.data.is_empty();
+            let may = !pays || *credit > 0;
+            if pays {
+                *credit = credit.saturating_sub(proposal.data.len() as u64);
+            }
+            may
+        })
+    }
+
+    /// Passes a staged snapshot to Raft, discarding it if it is stale or the log has caught up.
+    fn staged(&mut self, message: Message) {
+        let Ok(made) = wire::from_raft(message.get_snapshot()) else {
+            return;
+        };
+        let (id, index) = (made.id, made.index);
+        if message.to != self.config.peer_id || self.is_installing() {
+            return self.act(SnapshotAction::Discard { id });
+        }
+        self.last_heard.insert(message.from, self.ticks);
+        if message.term >= self.raw.raft.term {
+            self.last_leader_contact = Some(self.ticks);
+        }
+        let _ = self.raw.step(message);
+        let taken = self.raw.snap().is_some_and(|snapshot| {
+            snapshot.get_metadata().index == index
+                && wire::from_raft(snapshot).is_ok_and(|taken| taken.id == id)
+        });
+        if !taken {
+            self.act(SnapshotAction::Discard { id });
+        }
+    }
+
+    /// Emits the write of a `Ready`. A write with a snapshot, and all later ones, wait for
+    /// installation: the log may be reset only once the snapshot's rows and bodies are in place.
+    fn write_or_install(&mut self, task: WriteTask, snapshot: Option<Snapshot>) {
+        let number = task.number;
+        match (snapshot, &mut self.snapshots.installing) {
+            (None, None) => self.actions.push(Action::Write(task)),
+            (None, Some(installing)) if installing.installed => {
+                self.actions.push(Action::Write(task));
+            }
+            (None, Some(installing)) => installing.writes.push(task),
+            (Some(snapshot), _) => {
+                let index = snapshot.get_metadata().index;
+                self.snapshots.installing = Some(IncomingSnapshot {
+                    number,
+                    index,
+                    installed: false,
+                    writes: vec![task],
+                });
+                match wire::from_raft(&snapshot) {
+                    Ok(made) => self.act(SnapshotAction::Install(made)),
+                    // Should not happen: the manifest was parsed during staging.
+                    Err(error) => {
+                        tracing::error!(group = self.config.group, %error, "a snapshot without a manifest");
+                    }
+                }
+            }
+        }
+    }
+
+    fn installed(&mut self, index: u64) {
+        let Some(installing) = &mut self.snapshots.installing else {
+            return;
+        };
+        if installing.index != index || installing.installed {
+            return;
+        }
+        installing.installed = true;
+        let writes = std::mem::take(&mut installing.writes);
+        self.actions.extend(writes.into_iter().map(Action::Write));
+        for waits in &mut self.unpersisted {
+            waits.since = self.ticks;
+        }
+    }
+
+    /// Marks the snapshot as applied once the log reset is durable.
+    fn end_install(&mut self, number: u64) {
+        let ends = |installing: &mut IncomingSnapshot| installing.number <= number;
+        if let Some(installing) = self.snapshots.installing.take_if(ends) {
+            while self
+                .unapplied
+                .pop_front_if(|(index, _)| *index <= installing.index)
+                .is_some_and(|(_, bytes)| {
+                    self.unapplied_bytes -= bytes;
+                    true
+                })
+            {}
+            self.raw.advance_apply_to(installing.index);
+        }
+    }
+}
+
+impl Group {
+    pub(super) fn plan(&mut self, plan: Plan) {
+        let known = self.steps.plan.as_ref();
+        if known.is_none_or(|known| known.version <= plan.version) && known != Some(&plan) {
+            self.steps.plan = Some(plan);
+            self.steps.fit_since = None;
+            self.steps.next_transfer = 0;
+        }
+    }
+
+    /// Resets the reconciliation state for a new leader.
+    fn reset_reconciler(&mut self) {
+        self.steps.caught_up.clear();
+        self.steps.fit_since = None;
+        self.steps.next_transfer = 0;
+    }
+
+    /// Takes the next step when it is time for one. Called at each tick.
+    fn reconcile_membership(&mut self) {
+        let raft = &self.raw.raft;
+        if !self.is_leader()
+            || raft.lead_transferee.is_some()
+            || !self.ticks.is_multiple_of(STEP_TICKS)
+        {
+            return;
+        }
+        self.update_caught_up_learners();
+        let raft = &self.raw.raft;
+        let log = &raft.raft_log;
+        // Wait for a commit in this term, which proves that any earlier leader's change is
+        // complete.
+        let settled = log.term(log.committed).is_ok_and(|term| term == raft.term);
+        if raft.has_pending_conf() || !settled {
+            return;
+        }
+        let step = next_step(
+            &self.members,
+            self.steps.plan.as_ref(),
+            &PeerView {
+                own: self.config.peer_id,
+                ready: &|peer| self.is_ready(peer),
+                alive: &|peer| self.is_alive(peer),
+            },
+        );
+        match step {
+            Some(MembershipStep::Lead(to)) => {
+                if self.ticks >= self.steps.next_transfer {
+                    self.steps.next_transfer = self.ticks + OUTGOING_LEADER_RETRY_TICKS;
+                    self.transfer_leader(Some(to));
+                }
+            }
+            Some(step) => self.propose_step(&step),
+            None => self.prefer_leader(),
+        }
+    }
+
+    fn propose_step(&mut self, step: &MembershipStep) {
+        let single = |kind: ConfChangeType, peer: u64| {
+            let mut change = ConfChangeSingle::default();
+            change.set_change_type(kind);
+            change.node_id = peer;
+            change
+        };
+        let mut change = ConfChangeV2::default();
+        let term = self.raw.raft.term;
+        match step {
+            MembershipStep::LeaveJoint
+                if self.planted(Mutation::StayJoint) && self.steps.swapped_in != term =>
+            {
+                return;
+            }
+            // An empty change leaves the joint configuration.
+            MembershipStep::LeaveJoint | MembershipStep::Lead(_) => {}
+            MembershipStep::AddLearner(peer) => {
+                change
+                    .mut_changes()
+                    .push(single(ConfChangeType::AddLearnerNode, *peer));
+            }
+            MembershipStep::Drop(peer) => {
+                change
+                    .mut_changes()
+                    .push(single(ConfChangeType::RemoveNode, *peer));
+            }
+            MembershipStep::Swap { promote, demote } => {
+                self.steps.swapped_in = term;
+                let first = self.planted(Mutation::RemoveFirst) && !demote.is_empty();
+                let promote = if first { &[][..] } else { promote };
+                change.set_transition(ConfChangeTransition::Explicit);
+                let promote = promote
+                    .iter()
+                    .map(|peer| single(ConfChangeType::AddNode, *peer));
+                let demote = demote
+                    .iter()
+                    .map(|peer| single(ConfChangeType::AddLearnerNode, *peer));
+                change.set_changes(promote.chain(demote).collect::<Vec<_>>().into());
+            }
+        }
+        tracing::info!(group = self.config.group, ?step, members = ?self.members, "changing the group's members");
+        // The proposal is dropped if too much is uncommitted. The next check retries.
+        if let Err(error) = self.raw.propose_conf_change(Vec::new(), change) {
+            tracing::debug!(group = self.config.group, %error, "a change of membership is not taken now");
+        }
+    }
+
+    fn update_caught_up_learners(&mut self) {
+        let raft = &self.raw.raft;
+        let caught_up: BTreeMap<u64, u64> = self
+            .members
+            .learners
+            .iter()
+            .filter(|learner| {
+                let progress = raft.prs().get(**learner);
+                progress.is_some_and(|progress| self.is_caught_up(progress) && progress.matched > 0)
+            })
+            .map(|learner| {
+                let since = self.steps.caught_up.get(learner);
+                (*learner, since.copied().unwrap_or(self.ticks))
+            })
+            .collect();
+        self.steps.caught_up = caught_up;
+    }
+
+    /// Whether a replica has, or nearly has, what is committed.
+    fn is_caught_up(&self, progress: &raft::Progress) -> bool {
+        let log = &self.raw.raft.raft_log;
+        match progress.state {
+            ProgressState::Replicate => {
+                progress.matched + self.config.limits.caught_up_entries >= log.committed
+            }
+            // raft-rs leaves this state only when a new entry is acknowledged, which an idle group
+            // may never have.
+            ProgressState::Probe => progress.matched == log.last_index(),
+            ProgressState::Snapshot => false,
+        }
+    }
+
+    fn is_ready(&self, learner: u64) -> bool {
+        let since = self.steps.caught_up.get(&learner);
+        since.is_some_and(|since| self.ticks - since >= CAUGHT_UP_TICKS)
+            || self.planted(Mutation::PromoteEarly)
+    }
+
+    /// Heard of within an election timeout, or this replica.
+    fn is_alive(&self, peer: u64) -> bool {
+        let heard = self.last_heard.get(&peer).copied().unwrap_or(0);
+        peer == self.config.peer_id
+            || self.ticks.saturating_sub(heard) <= self.config.election_ticks.end as u64
+    }
+
+    /// Transfers leadership to the preferred leader once it has been healthy long enough.
+    fn prefer_leader(&mut self) {
+        let own = self.config.peer_id;
+        let preferred = self.steps.plan.as_ref().map_or(0, |plan| plan.leader);
+        let is_caught_up = |progress| self.is_caught_up(progress);
+        let fit = preferred != own
+            && self.members.voters.contains(&preferred)
+            && self.is_alive(preferred)
+            && !self.full.contains(&preferred)
+            && self.raw.raft.prs().get(preferred).is_some_and(is_caught_up);
+        if !fit {
+            self.steps.fit_since = None;
+            return;
+        }
+        let since = *self.steps.fit_since.get_or_insert(self.ticks);
+        if self.ticks - since >= FIT_TICKS && self.ticks >= self.steps.next_transfer {
+            self.steps.next_transfer = self.ticks + TRANSFER_RETRY_TICKS;
+            self.transfer_leader(Some(preferred));
+        }
     }
 }
 

@@ -4,15 +4,11 @@
 
 mod api;
 mod group;
-mod members;
 mod planted;
-mod propose;
-mod ready;
 mod snapshot;
 mod steps;
 #[cfg(test)]
 mod tests;
-mod watch;
 
 pub use crate::membership::Membership;
 pub use crate::wire::snapshot::SnapshotMeta;

@@ -9,26 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft::ProgressState;
-use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
-
-use super::planted::Mutation;
-use super::{Group, Membership};
-
-/// Ticks between reconciliation checks: 200 ms.
-const STEP_TICKS: u64 = 4;
-/// Ticks for which a learner must have been caught up before it is promoted (raft-rs#457): one
-/// second.
-const CAUGHT_UP_TICKS: u64 = 20;
-/// Ticks the preferred leader must be healthy before receiving leadership: five seconds. A
-/// restarted node has other work first, and each transfer rejects proposals for about as long as an
-/// election.
-const FIT_TICKS: u64 = 100;
-/// Ticks between attempts to transfer leadership to the preferred leader: ten seconds, since
-/// nothing waits for it.
-const TRANSFER_RETRY_TICKS: u64 = 200;
-/// Ticks between transfer attempts by a leader that is being removed: two seconds.
-const OUTGOING_LEADER_RETRY_TICKS: u64 = 40;
+use super::Membership;
 
 /// Desired membership of a group, set by the control group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -44,15 +25,15 @@ pub struct Plan {
 /// State of membership reconciliation.
 #[derive(Debug, Default)]
 pub(super) struct MembershipReconciler {
-    plan: Option<Plan>,
+    pub(super) plan: Option<Plan>,
     /// Tick since which each learner has been caught up.
-    caught_up: BTreeMap<u64, u64>,
+    pub(super) caught_up: BTreeMap<u64, u64>,
     /// Tick since which the preferred leader has been eligible to lead.
-    fit_since: Option<u64>,
+    pub(super) fit_since: Option<u64>,
     /// No transfer before this tick.
-    next_transfer: u64,
+    pub(super) next_transfer: u64,
     /// Term in which this replica last entered a joint configuration. Used only by an injected bug.
-    swapped_in: u64,
+    pub(super) swapped_in: u64,
 }
 
 /// One step towards the desired membership.
@@ -144,177 +125,6 @@ pub(super) fn next_step(
         promote: missing,
         demote,
     })
-}
-
-impl Group {
-    pub(super) fn plan(&mut self, plan: Plan) {
-        let known = self.steps.plan.as_ref();
-        if known.is_none_or(|known| known.version <= plan.version) && known != Some(&plan) {
-            self.steps.plan = Some(plan);
-            self.steps.fit_since = None;
-            self.steps.next_transfer = 0;
-        }
-    }
-
-    /// Resets the reconciliation state for a new leader.
-    pub(super) fn reset_reconciler(&mut self) {
-        self.steps.caught_up.clear();
-        self.steps.fit_since = None;
-        self.steps.next_transfer = 0;
-    }
-
-    /// Takes the next step when it is time for one. Called at each tick.
-    pub(super) fn reconcile_membership(&mut self) {
-        let raft = &self.raw.raft;
-        if !self.is_leader()
-            || raft.lead_transferee.is_some()
-            || !self.ticks.is_multiple_of(STEP_TICKS)
-        {
-            return;
-        }
-        self.update_caught_up_learners();
-        let raft = &self.raw.raft;
-        let log = &raft.raft_log;
-        // Wait for a commit in this term, which proves that any earlier leader's change is
-        // complete.
-        let settled = log.term(log.committed).is_ok_and(|term| term == raft.term);
-        if raft.has_pending_conf() || !settled {
-            return;
-        }
-        let step = next_step(
-            &self.members,
-            self.steps.plan.as_ref(),
-            &PeerView {
-                own: self.config.peer_id,
-                ready: &|peer| self.is_ready(peer),
-                alive: &|peer| self.is_alive(peer),
-            },
-        );
-        match step {
-            Some(MembershipStep::Lead(to)) => {
-                if self.ticks >= self.steps.next_transfer {
-                    self.steps.next_transfer = self.ticks + OUTGOING_LEADER_RETRY_TICKS;
-                    self.transfer_leader(Some(to));
-                }
-            }
-            Some(step) => self.propose_step(&step),
-            None => self.prefer_leader(),
-        }
-    }
-
-    fn propose_step(&mut self, step: &MembershipStep) {
-        let single = |kind: ConfChangeType, peer: u64| {
-            let mut change = ConfChangeSingle::default();
-            change.set_change_type(kind);
-            change.node_id = peer;
-            change
-        };
-        let mut change = ConfChangeV2::default();
-        let term = self.raw.raft.term;
-        match step {
-            MembershipStep::LeaveJoint
-                if self.planted(Mutation::StayJoint) && self.steps.swapped_in != term =>
-            {
-                return;
-            }
-            // An empty change leaves the joint configuration.
-            MembershipStep::LeaveJoint | MembershipStep::Lead(_) => {}
-            MembershipStep::AddLearner(peer) => {
-                change
-                    .mut_changes()
-                    .push(single(ConfChangeType::AddLearnerNode, *peer));
-            }
-            MembershipStep::Drop(peer) => {
-                change
-                    .mut_changes()
-                    .push(single(ConfChangeType::RemoveNode, *peer));
-            }
-            MembershipStep::Swap { promote, demote } => {
-                self.steps.swapped_in = term;
-                let first = self.planted(Mutation::RemoveFirst) && !demote.is_empty();
-                let promote = if first { &[][..] } else { promote };
-                change.set_transition(ConfChangeTransition::Explicit);
-                let promote = promote
-                    .iter()
-                    .map(|peer| single(ConfChangeType::AddNode, *peer));
-                let demote = demote
-                    .iter()
-                    .map(|peer| single(ConfChangeType::AddLearnerNode, *peer));
-                change.set_changes(promote.chain(demote).collect::<Vec<_>>().into());
-            }
-        }
-        tracing::info!(group = self.config.group, ?step, members = ?self.members, "changing the group's members");
-        // The proposal is dropped if too much is uncommitted. The next check retries.
-        if let Err(error) = self.raw.propose_conf_change(Vec::new(), change) {
-            tracing::debug!(group = self.config.group, %error, "a change of membership is not taken now");
-        }
-    }
-
-    fn update_caught_up_learners(&mut self) {
-        let raft = &self.raw.raft;
-        let caught_up: BTreeMap<u64, u64> = self
-            .members
-            .learners
-            .iter()
-            .filter(|learner| {
-                let progress = raft.prs().get(**learner);
-                progress.is_some_and(|progress| self.is_caught_up(progress) && progress.matched > 0)
-            })
-            .map(|learner| {
-                let since = self.steps.caught_up.get(learner);
-                (*learner, since.copied().unwrap_or(self.ticks))
-            })
-            .collect();
-        self.steps.caught_up = caught_up;
-    }
-
-    /// Whether a replica has, or nearly has, what is committed.
-    fn is_caught_up(&self, progress: &raft::Progress) -> bool {
-        let log = &self.raw.raft.raft_log;
-        match progress.state {
-            ProgressState::Replicate => {
-                progress.matched + self.config.limits.caught_up_entries >= log.committed
-            }
-            // raft-rs leaves this state only when a new entry is acknowledged, which an idle group
-            // may never have.
-            ProgressState::Probe => progress.matched == log.last_index(),
-            ProgressState::Snapshot => false,
-        }
-    }
-
-    fn is_ready(&self, learner: u64) -> bool {
-        let since = self.steps.caught_up.get(&learner);
-        since.is_some_and(|since| self.ticks - since >= CAUGHT_UP_TICKS)
-            || self.planted(Mutation::PromoteEarly)
-    }
-
-    /// Heard of within an election timeout, or this replica.
-    pub(super) fn is_alive(&self, peer: u64) -> bool {
-        let heard = self.last_heard.get(&peer).copied().unwrap_or(0);
-        peer == self.config.peer_id
-            || self.ticks.saturating_sub(heard) <= self.config.election_ticks.end as u64
-    }
-
-    /// Transfers leadership to the preferred leader once it has been healthy long enough.
-    fn prefer_leader(&mut self) {
-        let own = self.config.peer_id;
-        let preferred = self.steps.plan.as_ref().map_or(0, |plan| plan.leader);
-        let is_caught_up = |progress| self.is_caught_up(progress);
-        let fit = preferred != own
-            && self.members.voters.contains(&preferred)
-            && self.is_alive(preferred)
-            && !self.full.contains(&preferred)
-            && self.raw.raft.prs().get(preferred).is_some_and(is_caught_up);
-        if !fit {
-            self.steps.fit_since = None;
-            return;
-        }
-        let since = *self.steps.fit_since.get_or_insert(self.ticks);
-        if self.ticks - since >= FIT_TICKS && self.ticks >= self.steps.next_transfer {
-            self.steps.next_transfer = self.ticks + TRANSFER_RETRY_TICKS;
-            self.transfer_leader(Some(preferred));
-        }
-    }
 }
 
 #[cfg(test)]

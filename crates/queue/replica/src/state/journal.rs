@@ -34,26 +34,54 @@ const CLEAR: u8 = 4;
 /// file system.
 const BLOCK: u64 = 512;
 
+/// Why the journals cannot be used or repaired.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum JournalError {
+    #[error("the batch at octet {at} is damaged, and was durable")]
+    DurableBatchDamaged { at: usize },
+    #[error(
+        "the batch at octet {at} has the sequence number {found}, and {least} was the least that \
+         could follow"
+    )]
+    SequenceOutOfOrder { at: usize, found: u64, least: u64 },
+    #[error("there is no journal")]
+    NoJournal,
+    #[error("no batch in the active journal is torn")]
+    NothingTorn,
+    #[error("{}: {error}", path.display())]
+    InFile {
+        path: PathBuf,
+        error: Box<JournalError>,
+    },
+}
+
 /// Checks the journals for corruption of durable data, without modifying them. The inner error
 /// locates the corruption.
 ///
 /// # Errors
 /// The outer error means a file could not be read.
-pub(super) fn check(dir: &Path) -> Result<Result<(), String>, StoreError> {
+pub(super) fn check(dir: &Path) -> Result<Result<(), JournalError>, StoreError> {
     let mut next = 0;
     let journals = journals(dir)?;
     for (number, path) in &journals {
         let bytes = fs::read(path).map_err(|error| StoreError::io("reading", path, &error))?;
         let active = journals.last_key_value().map(|(last, _)| last) == Some(number);
         if let Err(reason) = check_journal(&bytes, active, &mut next) {
-            return Ok(Err(format!("{}: {reason}", path.display())));
+            return Ok(Err(JournalError::InFile {
+                path: path.clone(),
+                error: Box::new(reason),
+            }));
         }
     }
     Ok(Ok(()))
 }
 
 /// Checks one journal. `next` is the lowest sequence number allowed for its first batch.
-pub(super) fn check_journal(bytes: &[u8], active: bool, next: &mut u64) -> Result<(), String> {
+pub(super) fn check_journal(
+    bytes: &[u8],
+    active: bool,
+    next: &mut u64,
+) -> Result<(), JournalError> {
     let mut at = 0;
     while let Some(tag) = bytes.get(at) {
         let rest = &bytes[at..];
@@ -61,20 +89,18 @@ pub(super) fn check_journal(bytes: &[u8], active: bool, next: &mut u64) -> Resul
             Batch::Whole(length) if *tag == START => length,
             _ if rest.iter().all(|octet| *octet == 0) => return Ok(()),
             _ if active && may_be_torn(rest) => return Ok(()),
-            _ => {
-                return Err(format!(
-                    "the batch at octet {at} is damaged, and was durable"
-                ));
-            }
+            _ => return Err(JournalError::DurableBatchDamaged { at }),
         };
         // The checksum does not cover the sequence number. With a repeated number, fjall could skip
         // the batch as already written to its tables.
         let own = rest.get(5..).and_then(<[u8]>::first_chunk);
         let own = own.map_or(0, |own| u64::from_le_bytes(*own));
         if own < *next {
-            return Err(format!(
-                "the batch at octet {at} has the sequence number {own}, and {next} was the least that could follow"
-            ));
+            return Err(JournalError::SequenceOutOfOrder {
+                at,
+                found: own,
+                least: *next,
+            });
         }
         *next = own.saturating_add(1);
         at += length;
@@ -124,14 +150,21 @@ pub(super) struct JournalTruncation {
 ///
 /// # Errors
 /// The outer error means the file could not be read or written.
-pub(super) fn cut_torn_batch(dir: &Path) -> Result<Result<JournalTruncation, String>, StoreError> {
+pub(super) fn cut_torn_batch(
+    dir: &Path,
+) -> Result<Result<JournalTruncation, JournalError>, StoreError> {
     let Some((_, path)) = journals(dir)?.pop_last() else {
-        return Ok(Err("there is no journal".into()));
+        return Ok(Err(JournalError::NoJournal));
     };
     let bytes = fs::read(&path).map_err(|error| StoreError::io("reading", &path, &error))?;
     let whole = match valid_prefix_len(&bytes) {
         Ok(whole) => whole,
-        Err(reason) => return Ok(Err(format!("{}: {reason}", path.display()))),
+        Err(reason) => {
+            return Ok(Err(JournalError::InFile {
+                path,
+                error: Box::new(reason),
+            }));
+        }
     };
     let file = OpenOptions::new().write(true).open(&path);
     let cut = file.and_then(|file| {
@@ -206,7 +239,7 @@ fn journals(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, StoreError> {
 
 /// Returns the length of the valid prefix of a journal that passed [`check`]. Fails if no batch is
 /// torn.
-fn valid_prefix_len(bytes: &[u8]) -> Result<usize, String> {
+fn valid_prefix_len(bytes: &[u8]) -> Result<usize, JournalError> {
     let mut whole = 0;
     while bytes.get(whole) == Some(&START) {
         match batch(&bytes[whole..]) {
@@ -214,7 +247,7 @@ fn valid_prefix_len(bytes: &[u8]) -> Result<usize, String> {
             Batch::Broken | Batch::Torn => return Ok(whole),
         }
     }
-    Err("no batch in the active journal is torn".into())
+    Err(JournalError::NothingTorn)
 }
 
 /// Returns the start offsets of the valid batches.

@@ -27,7 +27,9 @@
 //! another replica's rows under a separate key prefix (a *slot*), and one batch then makes them the
 //! group's.
 //!
-//! # Disk failures\n`Rows` is infallible, because `apply` is. On a read error, the error is
+//! # Disk failures
+//!
+//! `Rows` is infallible, because `apply` is. On a read error, the error is
 //! recorded ([`GroupState::error`]), defaults are returned and the group is never flushed again.
 //! The caller must stop the replica node before responding to any request. A full disk yields
 //! [`StoreError::NoSpace`], including when a fjall background thread hits it ([`poison_cause`]):

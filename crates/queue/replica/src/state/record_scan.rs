@@ -14,7 +14,7 @@ use super::{GroupState, Store, StoreError, codec, key};
 /// Rows of one page. The largest records then stay below the size of a gRPC message.
 const PAGE_ROWS_MAX: usize = 1_000;
 
-const _: () = assert!(PAGE_ROWS_MAX * super::ROW_MAX < rpc::tls::MESSAGE_BYTES_MAX);
+const _: () = assert!(PAGE_ROWS_MAX * super::ROW_MAX < proto::limits::MESSAGE_BYTES_MAX);
 
 /// A page that is not read yet. Later entries and flushes do not change it.
 pub struct RecordScan {

@@ -68,7 +68,7 @@ impl Store {
         if dir.is_dir() {
             journal::sync_and_drop_caches(&dir)?;
             // Check before opening, because fjall silently discards what it cannot read.
-            journal::check(&dir)?.map_err(lost)?;
+            journal::check(&dir)?.map_err(|error| lost(error.to_string()))?;
         }
         let database = match database(&dir, &config) {
             Err(fjall::Error::JournalRecovery(problem)) => {

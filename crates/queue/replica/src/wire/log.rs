@@ -2,7 +2,9 @@
 //!
 //! A leader calls [`encode`] before proposing, and every replica calls [`decode`] before applying.
 //! [`facts_from_append`] validates an edge node's request once, so that its rows fit the metadata
-//! store's size limit (see `state`) and its context fits [`CONTEXT_MAX`]. \n`decode` is strict.
+//! store's size limit (see `state`) and its context fits [`CONTEXT_MAX`].
+//!
+//! `decode` is strict.
 //! Skipping an entry with an unknown version or command would make replicas diverge, so the error
 //! tells the operator to upgrade and the caller halts the replica.
 

@@ -295,7 +295,7 @@ fn trap_9_repeated_sequence_number_is_detected() {
         assert!(
             found
                 .as_ref()
-                .is_err_and(|why| why.contains("sequence number")),
+                .is_err_and(|why| why.to_string().contains("sequence number")),
             "{found:?}"
         );
     }

@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use events::{Event, Kind};
 use prost::Message as _;
+use proto::limits::{
+    RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RECORDS_SINCE,
+};
 use proto::v1;
-use proto::{limits::RECORD_KEY_MAX, limits::RECORD_VALUE_MAX};
 use queue::{Record, RecordBatch, RecordWrite, Timestamp};
-use rpc::client::{RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RECORDS_SINCE};
 
 use super::{CONTEXT_MAX, WireError};
 
@@ -40,8 +41,7 @@ pub(super) fn from_wire(command: v1::RecordsCommand) -> Result<RecordBatch, Wire
         expected: it.expected,
         expires: (it.expires_ms != 0).then_some(Timestamp(it.expires_ms)),
     };
-    let events: Result<Vec<Event>, String> =
-        command.events.into_iter().map(Event::try_from).collect();
+    let events: Result<Vec<Event>, _> = command.events.into_iter().map(Event::try_from).collect();
     Ok(RecordBatch {
         writes: command.writes.into_iter().map(write).collect(),
         events: events.map_err(|problem| invalid("events", problem))?,

@@ -384,7 +384,9 @@ fn validation_accepts_valid_and_names_invalid_field() {
 
     assert!(refused(|f| f.tenant.clear()).starts_with("tenant: is empty"));
     assert!(refused(|f| f.class = "x".repeat(64)).starts_with("class: has 64 octets"));
-    assert!(refused(|f| f.priority = 10).starts_with("priority"));
+    for priority in [10, -10, i32::MAX, i32::MIN] {
+        assert!(refused(|f| f.priority = priority).starts_with("priority"));
+    }
     assert!(refused(|f| f.items.clear()).starts_with("items"));
     assert!(
         refused(|f| f.items[0].destination = "a\0b".into()).starts_with("destination: holds NUL")

@@ -142,7 +142,7 @@ fn check_message(facts: &v1::MessageFacts) -> Result<(), WireError> {
     check_required_text("class", &facts.class, LABEL_MAX)?;
     check_text("return_path", &facts.return_path, ADDRESS_MAX)?;
     check_text("trace_context", &facts.trace_context, WORD_MAX)?;
-    if facts.priority.abs() > PRIORITY_MAX {
+    if !(-PRIORITY_MAX..=PRIORITY_MAX).contains(&facts.priority) {
         return Err(field_error(
             "priority",
             format!(
