@@ -387,7 +387,7 @@ impl World {
     pub fn handle_report(&mut self, node: u64, term: u64, report: Box<v1::SteerReport>) {
         let now = self.global_instant();
         if let Some(churn) = self.churn.as_mut().filter(|churn| churn.term == term) {
-            churn.controller.record_report(node, Ok(report), now);
+            churn.controller.record_report(node, report, now);
         }
     }
 }

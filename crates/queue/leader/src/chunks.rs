@@ -50,6 +50,11 @@ impl ChunkQueue {
     /// Returns the next chunk that may be proposed. It counts as in flight until
     /// [`ChunkQueue::complete_one`].
     pub fn next(&mut self) -> Option<Chunk> {
+        debug_assert_eq!(
+            self.ring.len(),
+            self.waiting.len(),
+            "each upload with waiting chunks is in the ring once"
+        );
         if self.in_flight >= CHUNKS_IN_FLIGHT_MAX {
             return None;
         }

@@ -12,32 +12,24 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use queue::version::RECORDS;
-use queue::{Command, RecordBatch, RecordWrite, Rows, Timestamp};
+use queue::{Rows, Timestamp};
 
-use super::planted::{Mutation as Bug, planted};
-use super::waiter::Waiter;
-use super::{Leader, LeaderContext, ShardRows};
+use crate::planted::{Mutation as Bug, planted};
 
 /// Clocks that differ by no more than this agree.
 pub const WALL_TOLERANCE: Duration = Duration::from_secs(60);
-const TOLERANCE_MS: u64 = WALL_TOLERANCE.as_millis() as u64;
+
+pub(super) const TOLERANCE_MS: u64 = WALL_TOLERANCE.as_millis() as u64;
 
 /// The longest gap between two terms that counts as elapsed time. It covers a machine that is off
 /// overnight, and is small beside the default lifetimes of mail and suppressions.
 const GAP_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// A longer gap between two terms is logged. An idle shard writes an entry every ten minutes.
-const GAP_LOGGED_MS: u64 = 60 * 60 * 1000;
-
 /// A shorter sleep is noise from reading two clocks one after the other.
 const SLEEP_MIN_MS: u64 = 1_000;
 
-/// How often a leader compares the wall clocks.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
 /// The record that keeps a nonzero offset, so that the next leader can measure the gap.
-const OFFSET_KEY: Bytes = Bytes::from_static(b"clock/offset");
+pub(super) const OFFSET_KEY: Bytes = Bytes::from_static(b"clock/offset");
 
 /// Cluster time minus wall time, in milliseconds. It is 0 unless a clock has jumped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -90,14 +82,14 @@ pub(super) struct ClusterClock {
     base: u64,
     since: Instant,
     highest: u64,
-    offset: ClockOffset,
+    pub(super) offset: ClockOffset,
     /// The machine's total suspend time already included in `base`, in ms.
     add_suspend_time: Option<u64>,
     /// The known clocks disagree and there is no majority, so `offset` may be wrong.
-    is_disputed: bool,
+    pub(super) is_disputed: bool,
     /// Whether this node's wall clock disagrees with the majority. `None` before the first check.
-    outvoted: Option<bool>,
-    next_check: Instant,
+    pub(super) outvoted: Option<bool>,
+    pub(super) next_check: Instant,
 }
 
 impl ClusterClock {
@@ -120,7 +112,7 @@ impl ClusterClock {
     }
 
     /// Continues after the last entry of the previous terms, which has the time `previous`.
-    fn resume(&mut self, previous: Timestamp, stored: ClockOffset, now: Instant) {
+    pub(super) fn resume(&mut self, previous: Timestamp, stored: ClockOffset, now: Instant) {
         let wall_ms = self.wall_ms(now);
         let is_new = previous.0 == 0;
         let is_credible = |ms: &u64| {
@@ -146,7 +138,7 @@ impl ClusterClock {
         Timestamp(self.highest)
     }
 
-    fn wall_ms(&mut self, now: Instant) -> u64 {
+    pub(super) fn wall_ms(&mut self, now: Instant) -> u64 {
         let time = self.now(now);
         self.offset.to_wall(time)
     }
@@ -163,7 +155,7 @@ impl ClusterClock {
     }
 
     /// Changes the offset if most of the voters' clocks have moved. Cluster time is unaffected.
-    fn follow(&mut self, own_ms: u64, others: &[u64], now: Instant) {
+    pub(super) fn follow(&mut self, own_ms: u64, others: &[u64], now: Instant) {
         let (lower, upper) = medians(own_ms, others);
         self.is_disputed = upper - lower > TOLERANCE_MS;
         let wall_ms = self.wall_ms(now);
@@ -172,113 +164,6 @@ impl ClusterClock {
             self.offset = ClockOffset::between(self.now(now).0, agreed_ms);
         }
     }
-}
-
-impl Leader {
-    /// Cluster time minus wall time.
-    pub fn clock_offset(&self) -> ClockOffset {
-        self.clock.offset
-    }
-
-    /// The wall time that the voters agree on, in milliseconds since the epoch.
-    pub fn wall_ms(&mut self, now: Instant) -> u64 {
-        self.clock.wall_ms(now)
-    }
-
-    /// Whether it is time for [`Leader::check_clock`].
-    pub fn is_clock_check_due(&self, now: Instant) -> bool {
-        self.ready && now >= self.clock.next_check
-    }
-
-    /// Compares the wall clocks of this node and of the other voters with the leader's wall time.
-    pub fn check_clock(&mut self, own_ms: u64, others: &[u64], now: Instant) {
-        self.clock.next_check = now + CHECK_INTERVAL;
-        let (group, before_ms) = (self.group, self.wall_ms(now));
-        self.clock.follow(own_ms, others, now);
-        let used_ms = self.wall_ms(now);
-        if used_ms != before_ms {
-            tracing::warn!(
-                group,
-                seconds = seconds_between(before_ms, used_ms),
-                "the system clock jumped; nothing expires because of it. Check the clock (NTP)"
-            );
-        }
-        let outvoted = own_ms.abs_diff(used_ms) > TOLERANCE_MS;
-        if self.clock.outvoted.replace(outvoted) == Some(outvoted) {
-            return;
-        }
-        let gauge = metrics::gauge!("postroad_clock_ignored", "group" => group.to_string());
-        gauge.set(f64::from(u8::from(outvoted)));
-        if outvoted {
-            tracing::error!(
-                group,
-                own_ms,
-                used_ms,
-                "this node's clock is ignored: it differs from the other queue nodes by more than \
-                 a minute. Check their clocks (NTP)"
-            );
-        }
-    }
-
-    /// Sets cluster time once the rows are complete; older rows would show a gap that is not real.
-    pub(super) fn resume_clock(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
-        let (previous, stored) = (cx.rows.shard().time, ClockOffset::stored(cx.rows));
-        self.clock.resume(previous, stored, cx.now);
-        if previous.0 == 0 {
-            return;
-        }
-        let (last_ms, wall_ms) = (stored.to_wall(previous), self.wall_ms(cx.now));
-        let (group, seconds) = (self.group, seconds_between(last_ms, wall_ms));
-        let counted_ms = self.time(cx.now).0 - previous.0;
-        if wall_ms > last_ms.saturating_add(counted_ms + GAP_LOGGED_MS) {
-            tracing::warn!(
-                group,
-                seconds,
-                "the system clock jumped forward, or the queue was stopped for long; nothing \
-                 expires because of it. If it was not stopped for so long, check the clock (NTP)"
-            );
-            self.retry_from = Some(super::admin::FIRST_ITEM);
-        } else if wall_ms > last_ms.saturating_add(GAP_LOGGED_MS) {
-            tracing::info!(
-                group,
-                seconds,
-                "the queue was stopped for a while, or the system clock jumped forward"
-            );
-        } else if last_ms > wall_ms.saturating_add(TOLERANCE_MS) {
-            tracing::warn!(
-                group,
-                seconds,
-                "the system clock jumped back since the queue last ran; mail is not affected. \
-                 Unless it was corrected, check the clock (NTP)"
-            );
-        }
-    }
-
-    /// Stores the offset for the next leader if it has changed. A disputed one is not stored: the
-    /// next leader would count its error as elapsed time.
-    pub(super) fn store_clock_offset(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
-        let offset = self.clock.offset;
-        if self.clock.is_disputed
-            || cx.rows.shard().version_in_force() < RECORDS
-            || ClockOffset::stored(cx.rows) == offset
-        {
-            return;
-        }
-        let batch = RecordBatch {
-            writes: vec![RecordWrite {
-                key: OFFSET_KEY,
-                value: (offset.0 != 0).then(|| Bytes::copy_from_slice(&offset.0.to_be_bytes())),
-                expected: None,
-                expires: None,
-            }],
-            events: Vec::new(),
-        };
-        self.propose(Command::Records(batch), Bytes::new(), Waiter::Internal, cx);
-    }
-}
-
-fn seconds_between(from_ms: u64, to_ms: u64) -> i64 {
-    to_ms.wrapping_sub(from_ms) as i64 / 1000
 }
 
 #[cfg(test)]

@@ -3,15 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
 
 use message::Destination;
 use proto::v1;
 use proto::v1::lease_request::What as Request;
-use queue::{Item, ItemId, LaneKey, LeaseSessionId, Message, Timestamp};
+use queue::{ItemId, LaneKey, LeaseSessionId};
 
-use super::{Leader, Streams};
-use crate::StreamId;
+use crate::{StreamId, Streams};
 
 /// Maximum bytes in the reason for pausing a destination or lane. There may be 100,000 such
 /// reasons.
@@ -115,7 +113,7 @@ fn limits_by_item(limited: &v1::LimitedItems) -> BTreeMap<ItemId, Arc<str>> {
     let all = limited.groups.iter().flat_map(|group| {
         let limit: Arc<str> =
             group.limit[..group.limit.floor_char_boundary(REASON_BYTES_MAX)].into();
-        let items = group.items.iter().filter_map(super::lease::item_id);
+        let items = group.items.iter().filter_map(crate::item_id);
         items.map(move |item| (item, limit.clone()))
     });
     all.take(LIMITED_ITEMS_MAX).collect()
@@ -144,58 +142,4 @@ fn busy_hint(busy: &v1::DestinationBusy) -> Option<Hint> {
         tenant: lane.tenant.as_str().into(),
     };
     Some(Hint::Park { lane, for_ms, why })
-}
-
-impl Leader {
-    /// Applies a node's hint to one of this shard's lease sessions.
-    pub fn hint(&mut self, session: LeaseSessionId, hint: &Hint, now: Instant) {
-        match hint {
-            Hint::Classes(classes) => self.scheduler.connect(session, classes.clone()),
-            Hint::Window(destination, items) => self.scheduler.window(session, destination, *items),
-            Hint::Busy {
-                destination,
-                for_ms,
-                is_reachable,
-                why,
-            } => {
-                self.busy(session, destination, *for_ms, now);
-                if *is_reachable {
-                    self.scheduler.mark_reachable(session, destination);
-                }
-                if !why.is_empty() {
-                    self.scheduler.set_busy_reason(session, destination, why);
-                }
-            }
-            Hint::Park {
-                lane, for_ms: 0, ..
-            } => self.scheduler.unpark(session, lane),
-            Hint::Park { lane, for_ms, why } => {
-                let until = self.time(now).plus(u64::from(*for_ms));
-                self.scheduler.park(session, lane, until, why.clone());
-            }
-        }
-    }
-
-    /// Stops leasing a destination's items to a session for `for_ms`, while its node backs off.
-    pub(super) fn busy(
-        &mut self,
-        session: LeaseSessionId,
-        destination: &Destination,
-        for_ms: u32,
-        now: Instant,
-    ) {
-        let until = self.time(now).plus(u64::from(for_ms));
-        self.scheduler.busy(session, destination, until);
-    }
-
-    /// If the destination is paused for all delivery nodes, returns until when and why.
-    pub fn destination_pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
-        self.scheduler.destination_pause(destination)
-    }
-
-    /// If the item's destination or lane is paused for all delivery nodes, returns until when and
-    /// why.
-    pub fn item_pause(&self, item: &Item, message: &Message) -> Option<(Timestamp, Arc<str>)> {
-        self.scheduler.lane_pause(&item.lane(message))
-    }
 }

@@ -1,6 +1,6 @@
 //! The placement controller. The control group's leader observes nodes and moves replicas, and each
 //! node acts on the resulting orders. Uses no threads, clock or I/O; driven by `runtime/control`,
-//! `runtime/state/placed` and the simulator.
+//! `runtime/state` and the simulator.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -102,27 +102,21 @@ impl PlacementController {
         }
     }
 
-    /// Records a node's report, or the error from contacting it.
-    pub fn record_report(
-        &mut self,
-        node: u64,
-        report: Result<Box<v1::SteerReport>, String>,
-        now: Instant,
-    ) {
-        match report {
-            Ok(report) => {
-                match report.refusal.is_empty() {
-                    true => self.errors.remove(&node),
-                    false => self.errors.insert(node, report.refusal.clone()),
-                };
-                let report = *report;
-                self.last_report
-                    .insert(node, NodeReport { at: now, report });
-            }
-            Err(reason) => {
-                self.errors.insert(node, reason);
-            }
+    /// Records a node's report.
+    pub fn record_report(&mut self, node: u64, report: Box<v1::SteerReport>, now: Instant) {
+        if report.refusal.is_empty() {
+            self.errors.remove(&node);
+        } else {
+            self.errors.insert(node, report.refusal.clone());
         }
+        let report = *report;
+        self.last_report
+            .insert(node, NodeReport { at: now, report });
+    }
+
+    /// Records why a node could not be asked for its report.
+    pub fn record_failure(&mut self, node: u64, error: &dyn std::error::Error) {
+        self.errors.insert(node, error.to_string());
     }
 
     /// Returns each node's self-reported details.

@@ -37,7 +37,7 @@ fn silence_is_measured_from_controller_start() {
     let later = |seconds| began + Duration::from_secs(seconds);
     assert_eq!(controller.silence(3, later(20)), None);
     assert_eq!(controller.silent_for(3, later(20)), Duration::from_secs(20));
-    controller.record_report(3, Ok(Box::default()), later(21));
+    controller.record_report(3, Box::default(), later(21));
     assert_eq!(controller.silent_for(3, later(25)), Duration::from_secs(4));
 }
 
@@ -134,7 +134,7 @@ fn moves(
     for half in 0..=2 * seconds {
         let now = since + Duration::from_millis(500 * half);
         for node in responsive {
-            controller.record_report(*node, Ok(report(state, *node)), now);
+            controller.record_report(*node, report(state, *node), now);
         }
         controller.update_settled(state, now);
         commands = controller.moves(state, &|_| false, now, 0);
@@ -171,13 +171,13 @@ fn a_node_without_room_is_given_nothing() {
     let full = |controller: &mut PlacementController, at| {
         let mut report = report(&state, 6);
         report.full = true;
-        controller.record_report(6, Ok(report), at);
+        controller.record_report(6, report, at);
     };
     full(&mut controller, since);
     for half in 0..8 {
         let now = since + Duration::from_millis(500 * half);
         for node in 1..=5 {
-            controller.record_report(node, Ok(report(&state, node)), now);
+            controller.record_report(node, report(&state, node), now);
         }
         full(&mut controller, now);
         controller.update_settled(&state, now);
@@ -222,7 +222,7 @@ fn move_to_dead_target_is_reverted_without_blocking_others() {
     for half in 0..=2 * 70 {
         let now = later + Duration::from_millis(500 * half);
         for node in 1..=5 {
-            controller.record_report(node, Ok(report(&former, node)), now);
+            controller.record_report(node, report(&former, node), now);
         }
         controller.update_settled(&state, now);
         for (_, command) in controller.moves(&state, &|_| false, now, 0) {

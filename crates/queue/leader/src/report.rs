@@ -6,29 +6,21 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 
-use bytes::Bytes;
 use message::code::report::EXPIRED;
-use message::dsn::{Dsn as Composer, DsnAction, ReportedRecipient};
-use message::{Digest, EnhancedCode, Ulid};
-use proto::v1::SettleOutcome;
-use queue::{
-    ItemFacts, ItemId, Message, MessageFacts, Origin, Owner, RecipientResult, Report, SettleItem,
-    Timestamp, Verdict,
-};
-use rand::RngExt;
+use message::dsn::ReportedRecipient;
+use message::{EnhancedCode, Ulid};
+use queue::{ItemId, Message, Owner, RecipientResult, SettleItem, Timestamp, Verdict};
 use resource::DsnSenderDomain;
 
-use super::planted::{Mutation as Bug, planted};
-use super::{Leader, LeaderContext, ShardRows};
-use crate::{BodyPiece, RequestId};
+use crate::RequestId;
+use crate::planted::{Mutation as Bug, planted};
 
 /// Maximum bytes of the original header block quoted in a DSN.
 pub const HEADER_BYTES_MAX: u64 = 64 * 1024;
 
 /// Prefix of the original message's ID in a DSN's `meta`.
-const ORIGINAL_ID_PREFIX: &str = "about=";
+pub(super) const ORIGINAL_ID_PREFIX: &str = "about=";
 
 /// Whether the warning about a missing hostname has been logged.
 static HOSTNAME_WARNING_LOGGED: AtomicBool = AtomicBool::new(false);
@@ -84,7 +76,7 @@ impl DsnRecipient {
     }
 
     /// Whether the sender had the right to relay to this recipient.
-    fn has_principal(&self, message: &Message) -> bool {
+    pub(super) fn has_principal(&self, message: &Message) -> bool {
         match &self.owner {
             Some(owner) => !owner.principal.is_empty(),
             None => !message.origin.principal.is_empty(),
@@ -94,7 +86,7 @@ impl DsnRecipient {
 
 /// Whether a bounce includes the whole message. It does if the sender requested that and the
 /// message is within the header size limit.
-fn returns_whole(message: &Message) -> bool {
+pub(super) fn returns_whole(message: &Message) -> bool {
     let returned = message.dsn.as_ref().and_then(|dsn| dsn.returned);
     returned == Some(message::ReturnContent::Whole)
         && message.size <= HEADER_BYTES_MAX
@@ -114,197 +106,12 @@ pub enum Reason {
     Relayed,
 }
 
-impl Leader {
-    /// Continues `pending` immediately if the body is cached, and otherwise requests a read of the
-    /// header block.
-    pub(super) fn with_header(
-        &mut self,
-        pending: PendingHeaderRead,
-        message: &Message,
-        cx: &mut LeaderContext<'_, impl ShardRows>,
-    ) {
-        let id = match &pending {
-            PendingHeaderRead::Settle(item, _) => item.item.message,
-            PendingHeaderRead::Timer(item, _) => item.message,
-            PendingHeaderRead::Report(message, _) => *message,
-        };
-        let wanted = match returns_whole(message) {
-            true => message.size,
-            false => u64::from(message.header_size).min(HEADER_BYTES_MAX),
-        };
-        if let Some(body) = cx.bodies.get(&id) {
-            let header = body.slice(..(wanted as usize).min(body.len()));
-            return self.header_read(pending, &header, cx);
-        }
-        let mut left = wanted;
-        let mut pieces: Vec<BodyPiece> = Vec::new();
-        for mut piece in super::lease::pieces(cx.rows, &message.body) {
-            if left == 0 {
-                break;
-            }
-            piece.length = piece.length.min(left);
-            left -= piece.length;
-            pieces.push(piece);
-        }
-        cx.out.reads.push((pending, pieces));
-    }
-
-    /// Resumes a pending decision with its header block. An empty header means the read failed, and
-    /// the DSN omits it. An earlier leader on this node may have requested the read, so nothing is
-    /// decided until this leader is ready.
-    pub fn header_read(
-        &mut self,
-        pending: PendingHeaderRead,
-        header: &Bytes,
-        cx: &mut LeaderContext<'_, impl ShardRows>,
-    ) {
-        match pending {
-            PendingHeaderRead::Settle(_, request) if !self.ready => {
-                cx.out.answer_settle(request, SettleOutcome::Busy);
-            }
-            // The next scan of timers finds it again.
-            PendingHeaderRead::Timer(..) | PendingHeaderRead::Report(..) if !self.ready => {}
-            PendingHeaderRead::Settle(item, request) => {
-                self.settle_with_header(*item, request, header, cx)
-            }
-            PendingHeaderRead::Timer(item, expire) => {
-                self.timer_with_header(item, expire, header, cx)
-            }
-            PendingHeaderRead::Report(message, delayed) => {
-                self.report_with_header(message, delayed, header, cx);
-            }
-        }
-    }
-
-    /// Composes a DSN and its body. Returns `None` if no DSN may be sent or there are no
-    /// recipients.
-    pub(super) fn compose(
-        &mut self,
-        about: Ulid,
-        message: &Message,
-        recipients: &[DsnRecipient],
-        reason: Reason,
-        header: &Bytes,
-        now: Instant,
-    ) -> Option<(Report, Bytes)> {
-        let to = message::Mailbox::parse(&message.return_path, true).ok()?;
-        if message.is_report {
-            return None;
-        }
-        // The tenant determines the DSN's route and signing key. A tenant that let the sender relay
-        // is preferred over one that only receives.
-        let relayed = recipients.iter().find(|told| told.has_principal(message));
-        let chosen = relayed.or(recipients.first())?;
-        let owner = chosen.owner.as_ref();
-        let (tenant, class) = match owner.filter(|_| !planted(Bug::ReportOfFirstOwner)) {
-            Some(owner) => (&owner.tenant, &owner.class),
-            None => (&message.tenant, &message.class),
-        };
-        let near @ [sender, recipient] =
-            [domain_of(&message.return_path), domain_of(&chosen.address)];
-        // Relayed mail was accepted for the sender's domain, all other mail for the recipient's.
-        let admitted = match relayed.is_none() {
-            true => recipient,
-            false => sender,
-        };
-        let told = self.policy.reports.clone();
-        let from = told.reports.choose(tenant, &near, admitted);
-        warn_if_fallback_domain(from);
-        let (time, offset) = (self.time(now), self.clock_offset());
-        let wall_ms = offset.to_wall(time);
-        let random = self.rng.random::<u128>();
-        let id = message::in_shard_of(Ulid::from_parts(wall_ms, random), about);
-        let (id_text, queue_id) = (id.to_string(), about.to_string());
-        let until = (reason == Reason::Delayed).then_some(offset.to_wall(message.expires));
-        let reported: Vec<_> = recipients
-            .iter()
-            .map(|told| {
-                let mut reported = reported(told, reason, until);
-                reported.last_attempt_millis = told.attempt.map(|at| offset.to_wall(at));
-                reported
-            })
-            .collect();
-        let (header, content) = match returns_whole(message) && reason == Reason::Failed {
-            true => {
-                let end = (message.header_size as usize).min(header.len());
-                (&header[..end], Some(&header[end..]))
-            }
-            false => (
-                &header[..(message.header_size as usize).min(header.len())],
-                None,
-            ),
-        };
-        let dsn = message.dsn.as_ref().filter(|_| !planted(Bug::EnvidIgnored));
-        let envid = dsn.map_or("", |dsn| &dsn.envid);
-        let envid = message::notify::from_xtext(envid);
-        let composed = Composer {
-            action: match reason {
-                Reason::Failed | Reason::Expired => DsnAction::Failed,
-                Reason::Delayed => DsnAction::Delayed,
-                Reason::Relayed => DsnAction::Relayed,
-            },
-            reporting_mta: from.domain,
-            id: &id_text,
-            now_millis: wall_ms,
-            return_path: &message.return_path,
-            queue_id: &queue_id,
-            arrival_millis: message.arrived.0,
-            recipients: &reported,
-            original_header: header,
-            original_content: content,
-            envelope_id: &envid,
-        }
-        .compose();
-        let body = Bytes::from(composed.bytes);
-        let facts = MessageFacts {
-            message: id,
-            tenant: tenant.clone(),
-            class: class.clone(),
-            priority: message.priority,
-            return_path: "".into(),
-            items: vec![ItemFacts {
-                destination: to.destination(),
-                recipients: vec![message.return_path.clone()],
-                owner: None,
-                hold: None,
-                dsn: Vec::new(),
-            }],
-            size: body.len() as u64,
-            digest: Digest::compute(&body),
-            head: None,
-            header_size: composed.header_size as u32,
-            // The only non-ASCII part of a DSN is the address it is sent to.
-            eight_bit: composed.smtputf8,
-            smtputf8: composed.smtputf8,
-            chunks: 0,
-            origin: Arc::new(Origin {
-                message_id: composed.message_id,
-                meta: format!("{ORIGINAL_ID_PREFIX}{queue_id}"),
-                ..Origin::default()
-            }),
-            trace_context: message.trace_context.clone(),
-            arrived: Timestamp(wall_ms),
-            dsn: None,
-        };
-        metrics::counter!("postroad_reports_total", "kind" => reason.label(recipients))
-            .increment(1);
-        Some((
-            Report {
-                facts,
-                offset: 0,
-                expires: self.policy.retry.expires(time),
-            },
-            body,
-        ))
-    }
-}
-
 /// Returns the part after the last `@`.
-fn domain_of(address: &str) -> &str {
+pub(super) fn domain_of(address: &str) -> &str {
     address.rsplit_once('@').map_or("", |(_, domain)| domain)
 }
 
-fn warn_if_fallback_domain(from: DsnSenderDomain<'_>) {
+pub(super) fn warn_if_fallback_domain(from: DsnSenderDomain<'_>) {
     if from.is_fallback && !HOSTNAME_WARNING_LOGGED.swap(true, Ordering::Relaxed) {
         tracing::warn!(
             domain = from.domain,
@@ -336,7 +143,7 @@ pub(super) fn log_undeliverable_dsn(
 impl Reason {
     /// Returns the `kind` metric label. A failure counts as an expiry if no recipient was rejected
     /// permanently.
-    fn label(self, recipients: &[DsnRecipient]) -> &'static str {
+    pub(super) fn label(self, recipients: &[DsnRecipient]) -> &'static str {
         let mut results = recipients.iter().filter_map(|told| told.result.as_ref());
         let refused = results.any(|result| result.verdict == Verdict::Failed);
         match self {
@@ -348,7 +155,7 @@ impl Reason {
     }
 }
 
-fn reported(
+pub(super) fn reported(
     recipient: &DsnRecipient,
     reason: Reason,
     will_retry_until_millis: Option<u64>,

@@ -6,7 +6,7 @@ use proto::v1::append_request::What;
 use queue::MessageFacts;
 use queue::control::Placement;
 use replica::node::ProposalRejection;
-use replica::wire::log::{chunk_from_append, facts_from_append};
+use replica::wire::log::{WireError, chunk_from_append, facts_from_append};
 
 /// Identifies a proposal until its outcome is known. Unique within a process.
 pub type Ticket = u64;
@@ -71,28 +71,39 @@ pub enum AppendKind {
     Abandon(message::Ulid),
 }
 
+/// An edge's append request violates the protocol.
+#[derive(Debug, thiserror::Error)]
+pub enum AppendRequestError {
+    /// A field is invalid.
+    #[error(transparent)]
+    Invalid(#[from] WireError),
+    /// The request has no content.
+    #[error("the request holds neither a message nor a chunk")]
+    Empty,
+}
+
 impl AppendKind {
     /// Validates and converts an edge's request.
     ///
     /// # Errors
     /// Describes how the request violates the protocol.
-    pub fn from_wire(what: Option<What>) -> Result<AppendKind, String> {
+    pub fn from_wire(what: Option<What>) -> Result<AppendKind, AppendRequestError> {
         match what {
             Some(What::Append(append)) => {
-                let (facts, body) = facts_from_append(append).map_err(|e| e.to_string())?;
+                let (facts, body) = facts_from_append(append)?;
                 let facts = Box::new(facts);
                 Ok(AppendKind::Message { facts, body })
             }
             Some(What::Chunk(chunk)) => {
-                let message = chunk_from_append(&chunk).map_err(|e| e.to_string())?;
+                let message = chunk_from_append(&chunk)?;
                 let (seq, data) = (chunk.seq, chunk.data);
                 Ok(AppendKind::Chunk { message, seq, data })
             }
             Some(What::Abandon(abandon)) => {
                 let message = replica::wire::log::message_id(&abandon.message);
-                Ok(AppendKind::Abandon(message.map_err(|e| e.to_string())?))
+                Ok(AppendKind::Abandon(message?))
             }
-            None => Err("the request holds neither a message nor a chunk".to_owned()),
+            None => Err(AppendRequestError::Empty),
         }
     }
 }

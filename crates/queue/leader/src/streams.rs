@@ -11,8 +11,7 @@ use proto::v1;
 use proto::v1::lease_event::What;
 use queue::{ItemId, LeaseSessionId};
 
-use super::LeaderOutput;
-use crate::StreamId;
+use crate::{LeaderOutput, StreamId};
 
 /// One Lease stream.
 pub struct LeaseStream {
@@ -204,7 +203,7 @@ impl Streams {
         item: ItemId,
         out: &mut LeaderOutput,
     ) {
-        let revoke = What::Revoke(super::lease::item_ref(item));
+        let revoke = What::Revoke(crate::item_ref(item));
         self.send(shard, session, revoke, out);
     }
 

@@ -68,7 +68,7 @@ pub fn a_damaged_head_is_not_appended() {
             append(damaged(&data)).is_err(),
             "a damaged head is accepted"
         );
-        assert_eq!(append(data).err(), None, "an intact head is refused");
+        append(data).expect("an intact head is refused");
     }
 }
 

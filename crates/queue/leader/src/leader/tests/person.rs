@@ -9,7 +9,7 @@ impl LeaderHarness {
         let request = v1::ActRequest {
             shard: 0,
             action: action.into(),
-            items: items.iter().map(|item| lease::item_ref(*item)).collect(),
+            items: items.iter().map(|item| item_ref(*item)).collect(),
             actor: "eve".into(),
             reason: reason.into(),
         };
@@ -80,14 +80,14 @@ fn dropped_lease_is_withdrawn_again_after_reattach() {
     world.run();
     let (item, queue::LeaseToken(token)) = world.handed_out()[0];
     let withdraw = What::Withdraw(v1::Withdraw {
-        item: Some(lease::item_ref(item)),
+        item: Some(item_ref(item)),
         token,
     });
     world.act(AdminAction::Retry, &[item], "");
     assert!(!world.take_events().contains(&withdraw));
 
     let answer = world.act(AdminAction::Drop, &[item], "");
-    assert_eq!(answer.marked_items, [lease::item_ref(item)]);
+    assert_eq!(answer.marked_items, [item_ref(item)]);
     assert!(world.take_events().contains(&withdraw));
     world.send_lease_request(reattach(session, item, token));
     assert!(world.take_events().contains(&withdraw));
@@ -129,7 +129,7 @@ fn node_retry_request_makes_waiting_items_due() {
     world.act(AdminAction::Hold, &items[..1], "");
     let retry = v1::RetryItems {
         shard: 0,
-        items: items.iter().map(|item| lease::item_ref(*item)).collect(),
+        items: items.iter().map(|item| item_ref(*item)).collect(),
     };
     world.send_lease_request(Request::Retry(retry));
     world.apply();
@@ -149,7 +149,7 @@ fn a_delivery_nodes_retry_holds_before_and_after_the_settle_arrives() {
     world.begin_to_fail_with(session, handouts[0], 0);
     world.send_lease_request(Request::Retry(v1::RetryItems {
         shard: 0,
-        items: items.iter().map(|item| lease::item_ref(*item)).collect(),
+        items: items.iter().map(|item| item_ref(*item)).collect(),
     }));
     world.fail_with(session, handouts[1], 0);
     world.run();

@@ -20,7 +20,7 @@ use queue::{
 use replica::wire::log::{STATE_MACHINE_VERSION, decode};
 
 use super::*;
-use crate::{AppendKind, Outgoing, RequestId};
+use crate::{AppendKind, BodyCache, Outgoing, RequestId, RouteAction, chunks};
 
 mod behind;
 mod clock;
@@ -262,7 +262,7 @@ fn open(sequence: u64) -> Request {
 /// Builds a Reattach request that lists one held item.
 fn reattach(session: u64, item: ItemId, token: u64) -> Request {
     let held = v1::HeldItem {
-        item: Some(lease::item_ref(item)),
+        item: Some(item_ref(item)),
         token,
         past_dot: false,
     };
