@@ -89,6 +89,18 @@ impl<T> FairQueue<T> {
     /// Removes the next item among the tenants for which `is_eligible` returns true. On a tie, the
     /// tenant with less mail goes first.
     pub fn pop(&mut self, is_eligible: impl Fn(&str) -> bool) -> Option<T> {
+        debug_assert_eq!(
+            self.len,
+            self.flows
+                .iter()
+                .map(|flow| flow.items.len())
+                .sum::<usize>(),
+            "the length does not match the flows"
+        );
+        debug_assert!(
+            self.flows.len() == 1 || self.flows.iter().all(|flow| !flow.items.is_empty()),
+            "only a lone tenant's flow may be empty"
+        );
         let is_alone = self.flows.len() == 1;
         let ready = self.flows.iter_mut();
         let mut ready = ready.filter(|flow| !flow.items.is_empty() && is_eligible(&flow.tenant));

@@ -34,6 +34,10 @@ impl SlidingWindow {
         while let Some((.., old)) = self.groups.pop_front_if(|(_, last, _)| *last + span <= now) {
             self.total = self.total.saturating_sub(old);
         }
+        debug_assert!(
+            !self.groups.is_empty() || self.total == 0,
+            "an empty window still counts uses"
+        );
         self.total = self.total.saturating_add(count);
         match self.groups.back_mut() {
             Some((first, last, sum)) if now < *first + span / RESOLUTION => {

@@ -6,7 +6,10 @@
 //! responded for [`FENCE_TIMEOUT`], so the node stops sending before the leader reassigns its
 //! items.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+#[cfg(test)]
+pub mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use proto::v1;
@@ -346,6 +349,10 @@ impl LeasedItems {
         let Some(held) = self.items.get(&item) else {
             return SettleAck::Over;
         };
+        debug_assert!(
+            held.first_token <= held.token,
+            "an item's lease token went back"
+        );
         if held.token == token {
             self.drop_item(item);
             return SettleAck::Over;
@@ -387,6 +394,10 @@ impl LeasedItems {
         {
             self.finished.remove(&oldest);
         }
+        debug_assert!(
+            self.finished.len() <= self.finished_order.len(),
+            "a finished grant is remembered but can never be evicted"
+        );
     }
 
     /// Removes an item in order to return it unattempted. Returns its shard, token and lease
@@ -512,5 +523,21 @@ impl LeasedItems {
     }
 }
 
-#[cfg(test)]
-pub mod tests;
+/// Items that an operator held or dropped while they were leased to this node.
+///
+/// A withdrawal only sets a flag. The task that has the item releases it, so the item cannot be
+/// leased again while an old copy still waits for a connection.
+impl LeasedItems {
+    /// Returns whether an item was withdrawn before its final dot and must be released.
+    pub fn is_withdrawn(&self, item: ItemId) -> bool {
+        let held = self.get(item);
+        held.is_some_and(|held| held.withdrawn && held.stage < Stage::PastDot)
+    }
+
+    /// Returns the withdrawn items that are waiting for a connection.
+    pub fn withdrawn(&self) -> BTreeSet<ItemId> {
+        let all = self.items.iter();
+        let withdrawn = all.filter(|(_, held)| held.withdrawn && held.stage == Stage::Queued);
+        withdrawn.map(|(item, _)| *item).collect()
+    }
+}

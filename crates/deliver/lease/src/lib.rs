@@ -1,5 +1,6 @@
-//! The lease side of a delivery node: which lease session to open, reattach or give up, and how much work to ask for.
-//! Pure: streams, the clock and the topology come in, requests and work go out; `delivery/src/intake/leases.rs` is the driver.
+//! The lease logic of a delivery node: which lease session to open, reattach or give up, and how
+//! much work to ask for. It does no I/O: stream events, time and the topology come in, and requests
+//! and work go out. The driver is `delivery/src/intake/leases.rs`.
 //!
 //! ```text
 //!              OpenSession          SessionOpened
@@ -7,13 +8,6 @@
 //!      ▲                                            │
 //!      └── SessionEnded, or 20 s without an answer ─┘
 //! ```
-
-use std::collections::{BTreeMap, HashMap};
-use std::time::{Duration, Instant};
-
-use proto::v1;
-use v1::lease_event::What as Event;
-use v1::lease_request::What as Request;
 
 mod hints;
 mod item;
@@ -28,8 +22,19 @@ pub mod sharing;
 #[cfg(test)]
 mod tests;
 pub mod transaction;
-mod withdraw;
-mod work;
+
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
+
+use proto::v1;
+use proto::v1::lease_event::What as Event;
+use proto::v1::lease_request::What as Request;
+
+use hints::{Hint, Hints, PRUNE_INTERVAL};
+use lost::{LostSessions, OutageLogged};
+use parks::PENDING_PARKS_MAX;
+use planted::{Mutation as Bug, planted};
+use shard::{OPEN_TIMEOUT, Shard};
 
 pub use item::ItemId;
 pub use leased::{
@@ -40,29 +45,33 @@ pub use parks::Lane;
 pub use pause::{Pause, PauseCause};
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Mutation, plant};
-pub use work::any_delivered;
-
-use hints::{Hint, Hints};
-use lost::{LostSessions, OutageLogged};
-use planted::{Mutation as Bug, planted};
-use shard::Shard;
 
 /// Keepalive interval for lease sessions. Three keepalives may be lost before the node fences
 /// itself.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+
 /// Maximum leased items across all shards. More than are in flight at full speed, but few enough to
 /// release at shutdown.
 pub const LEASED_ITEMS_MAX: u32 = 2_000;
+
 /// Maximum body bytes of leased items across all shards.
 pub const LEASED_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
 /// Default number of items the queue leases per lane of a destination (`queue.proto`).
 pub const WINDOW_DEFAULT: u32 = 20;
+
 /// Delay before retrying a shard that rejected or ended a lease session.
 const RETRY_AFTER: Duration = Duration::from_millis(500);
+
 /// Maximum destinations with a custom window. Further ones use the default.
 const WINDOWS_MAX: usize = 10_000;
+
 /// Maximum destinations in backoff at once. Matches the queue's limit per delivery node.
 const BACKOFFS_MAX: usize = 100_000;
+
+/// Maximum unsent parks and wakes combined. A dropped park costs only a handout, but a dropped wake
+/// delays mail until the park ends, so every park has room for its wake.
+const PENDING_LANE_HINTS_MAX: usize = 2 * PENDING_PARKS_MAX;
 
 /// An action for the I/O driver to perform.
 #[derive(Debug)]
@@ -399,4 +408,415 @@ impl Leases {
         }
         &mut self.shards[number]
     }
+}
+
+/// Handles events from a shard leader: handouts, opened sessions and `StillWorking` probes.
+impl Leases {
+    fn handle_handout(
+        &mut self,
+        serial: u64,
+        id: u32,
+        handout: v1::Handout,
+        leased: &mut LeasedItems,
+        out: &mut Vec<Effect>,
+    ) {
+        let bytes = crate::leased::credit_bytes(&handout);
+        let shard = &self.shards[id as usize];
+        let Some(item) = ItemId::from_wire(handout.item.as_ref()) else {
+            return;
+        };
+        if shard.link != Some(serial) {
+            // The sender no longer leads the shard and may not know it yet. After a stall it may
+            // resend grants that are long settled. Its successor resends those that are still
+            // valid.
+            self.return_credit(serial, 1, bytes);
+            return;
+        }
+        if shard.session != Some(handout.session) {
+            // The grant belongs to a lease session that has since ended on this node.
+            self.return_credit(serial, 1, bytes);
+            leased.refuse(item, handout.token);
+            out.push(Effect::Release {
+                shard: id,
+                item,
+                token: handout.token,
+                session: handout.session,
+            });
+            return;
+        }
+        match leased.accept_handout(item, id, serial, &handout) {
+            HandoutOutcome::New => out.push(Effect::Work(id, Box::new(handout))),
+            HandoutOutcome::Known => self.return_credit(serial, 1, bytes),
+            HandoutOutcome::Refused => {
+                self.return_credit(serial, 1, bytes);
+                leased.refuse(item, handout.token);
+                out.push(Effect::Release {
+                    shard: id,
+                    item,
+                    token: handout.token,
+                    session: handout.session,
+                });
+            }
+        }
+    }
+
+    fn handle_session_opened(
+        &mut self,
+        serial: u64,
+        id: u32,
+        opened: &v1::SessionOpened,
+        leased: &mut LeasedItems,
+        out: &mut Vec<Effect>,
+    ) {
+        let shard = &mut self.shards[id as usize];
+        let (Some((sequence, requested_at)), true) = (shard.opening, shard.link == Some(serial))
+        else {
+            return;
+        };
+        if sequence != opened.sequence && !planted(Bug::AnyOpen) {
+            return;
+        }
+        shard.opening = None;
+        shard.was_open = true;
+        shard.session = Some(opened.session);
+        shard.delivery_nodes = opened.delivery_nodes;
+        shard.last_keepalive = Some(requested_at);
+        leased.open_session(id, opened.session, requested_at);
+        self.resend_backoffs(serial);
+        tracing::debug!(
+            shard = id,
+            session = opened.session,
+            kept = opened.kept.len(),
+            "lease session opened"
+        );
+        let mut recalled = self.recovered.remove(&id).unwrap_or_default();
+        for kept in &opened.kept {
+            let Some(item) = ItemId::from_wire(kept.item.as_ref()) else {
+                continue;
+            };
+            leased.adopt(item, kept.token, opened.session);
+            if let Some(at) = recalled.iter().position(|(known, _)| *known == item) {
+                let (_, if_lost) = recalled.swap_remove(at);
+                leased.begin_settle(item, any_delivered(&if_lost.results));
+                out.push(Effect::SettleRecovered(v1::SettleRequest {
+                    token: kept.token,
+                    session: opened.session,
+                    ..if_lost
+                }));
+            } else if leased.get(item).is_none() {
+                // The item's results were rejected as stale while the session was opening, so no
+                // attempt is running.
+                leased.refuse(item, kept.token);
+                out.push(Effect::Release {
+                    shard: id,
+                    item,
+                    token: kept.token,
+                    session: opened.session,
+                });
+            }
+        }
+        for (item, if_lost) in recalled {
+            // A success counts regardless of who holds the lease now. The queue rejects the other
+            // results as stale.
+            if any_delivered(&if_lost.results) {
+                leased.begin_settle(item, true);
+                out.push(Effect::SettleRecovered(if_lost));
+            } else {
+                out.push(Effect::Forget(item));
+            }
+        }
+    }
+
+    fn handle_still_working(
+        &mut self,
+        id: u32,
+        probe: &v1::StillWorking,
+        leased: &mut LeasedItems,
+        out: &mut Vec<Effect>,
+    ) {
+        let shard = &self.shards[id as usize];
+        let (Some(session), Some(address)) = (shard.session, shard.leader.clone()) else {
+            return;
+        };
+        let Some(item) = ItemId::from_wire(probe.item.as_ref()) else {
+            return;
+        };
+        match leased.get(item).filter(|held| held.token == probe.token) {
+            Some(held) => {
+                let past_dot = held.stage >= crate::leased::Stage::PastDot;
+                let items = vec![v1::HeldItem {
+                    item: Some(item.to_wire()),
+                    token: probe.token,
+                    past_dot,
+                }];
+                out.push(Effect::Send(
+                    address,
+                    Request::Extend(v1::ExtendItems {
+                        shard: id,
+                        session,
+                        items,
+                    }),
+                ));
+            }
+            None => {
+                leased.refuse(item, probe.token);
+                out.push(Effect::Release {
+                    shard: id,
+                    item,
+                    token: probe.token,
+                    session,
+                });
+            }
+        }
+    }
+}
+
+impl Leases {
+    /// Sets how many unsettled items each shard may lease to this node per lane of a destination.
+    pub fn set_window(&mut self, destination: &str, items: u32) {
+        let before = self.windows.get(destination).copied();
+        if before.unwrap_or(WINDOW_DEFAULT) == items {
+            return;
+        }
+        if items == WINDOW_DEFAULT {
+            self.windows.remove(destination);
+        } else if self.windows.len() < WINDOWS_MAX || before.is_some() {
+            self.windows.insert(destination.to_string(), items);
+        } else {
+            return;
+        }
+        for link in self.links.values_mut() {
+            link.hints.push(Hint::Window(destination.to_string()));
+        }
+    }
+
+    /// Asks the queue to lease no items for a destination during a backoff.
+    pub fn busy(&mut self, destination: &str, pause: Pause, now: Instant) {
+        if self.backoffs.len() >= BACKOFFS_MAX && !self.backoffs.contains_key(destination) {
+            self.prune(now);
+        }
+        if self.backoffs.len() < BACKOFFS_MAX || self.backoffs.contains_key(destination) {
+            let until = now + pause.duration;
+            self.backoffs
+                .insert(destination.to_string(), (until, pause));
+            for link in self.links.values_mut() {
+                link.hints.push(Hint::Busy(destination.to_string()));
+            }
+        }
+    }
+
+    /// Ends a destination's backoff. The hint is always sent, because an earlier backoff hint may
+    /// still be in flight.
+    pub fn end_backoff(&mut self, destination: &str) {
+        self.backoffs.remove(destination);
+        for link in self.links.values_mut() {
+            link.hints.push(Hint::Free(destination.to_string()));
+        }
+    }
+
+    /// Resends all backoffs after a lease session attaches to stream `serial`. The queue tracks
+    /// backoffs per session, so earlier hints do not apply.
+    fn resend_backoffs(&mut self, serial: u64) {
+        let link = self.links.values_mut().find(|link| link.serial == serial);
+        if let Some(link) = link {
+            for destination in self.backoffs.keys() {
+                link.hints.push(Hint::Busy(destination.clone()));
+            }
+        }
+    }
+
+    /// Periodically removes expired backoffs.
+    fn prune_if_due(&mut self, now: Instant) {
+        if self.pruned.is_none_or(|last| now - last >= PRUNE_INTERVAL) {
+            self.prune(now);
+        }
+    }
+
+    fn prune(&mut self, now: Instant) {
+        self.pruned = Some(now);
+        self.backoffs.retain(|_, (until, _)| *until > now);
+    }
+
+    /// Returns up to `room` pending hints for the queue node at `address`. The rest stay queued.
+    pub fn hints(&mut self, address: &str, room: usize, now: Instant) -> Vec<Effect> {
+        let mut out = Vec::new();
+        let Some(link) = self.links.get_mut(address) else {
+            return out;
+        };
+        while out.len() < room {
+            let Some(hint) = link.hints.pop() else { break };
+            let request = match hint {
+                Hint::Window(destination) => {
+                    let items = self.windows.get(&destination).copied();
+                    let items = items.unwrap_or(WINDOW_DEFAULT);
+                    Request::Window(v1::DestinationWindow { destination, items })
+                }
+                Hint::Busy(destination) => {
+                    let Some((until, pause)) = self.backoffs.get(&destination) else {
+                        continue;
+                    };
+                    let left = until.saturating_duration_since(now);
+                    if left.is_zero() {
+                        continue;
+                    }
+                    let for_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
+                    Request::Busy(v1::DestinationBusy {
+                        answers: pause.cause != PauseCause::Unreachable,
+                        reason: pause.text.to_string(),
+                        destination,
+                        for_ms,
+                        lane: None,
+                    })
+                }
+                // A new backoff may have started since.
+                Hint::Free(destination) if self.backoffs.contains_key(&destination) => continue,
+                Hint::Free(destination) => Request::Busy(v1::DestinationBusy {
+                    destination,
+                    ..Default::default()
+                }),
+                Hint::Lane(lane) => match link.parks.remove(&lane) {
+                    Some(pause) => Request::Busy(lane.to_busy_hint(pause)),
+                    None => continue,
+                },
+            };
+            out.push(Effect::Send(address.to_string(), request));
+        }
+        out
+    }
+}
+
+impl Leases {
+    /// Fences, opens, reattaches or renews one shard's lease session as needed.
+    fn tick_shard(
+        &mut self,
+        number: usize,
+        leased: &mut LeasedItems,
+        now: Instant,
+        out: &mut Vec<Effect>,
+    ) {
+        let (id, leaving, outage_logged) = (number as u32, self.leaving, self.outage_logged());
+        let keepalive_every = self.keepalive_every;
+        let shard = &mut self.shards[number];
+        if let Some(session) = shard
+            .session
+            .filter(|session| leased.live_session(id, now) != Some(*session))
+        {
+            let reason = "the shard's leader has not answered for 20 s";
+            self.lost_sessions
+                .record_loss(outage_logged, id, session, reason, now);
+            metrics::counter!("postroad_lease_sessions_fenced_total").increment(1);
+            leased.end_session(id);
+            shard.close();
+        }
+        if shard
+            .opening
+            .is_some_and(|(_, since)| now - since >= OPEN_TIMEOUT)
+        {
+            (shard.opening, shard.link) = (None, None);
+        }
+        let Some(link) = shard
+            .leader
+            .as_ref()
+            .and_then(|leader| self.links.get(leader))
+        else {
+            return;
+        };
+        let address = shard.leader.clone().unwrap_or_default();
+        let waits = shard.retry_at.is_some_and(|at| now < at);
+        match (shard.session, shard.link == Some(link.serial)) {
+            (None, false) if leaving || waits || shard.recovered_results > 0 => {}
+            (None, false) => {
+                self.last_open += 1;
+                let crashed_on = self.crashed_on.filter(|_| !shard.was_open);
+                let open = v1::OpenSession {
+                    shard: id,
+                    holding: leased.past_dot(id),
+                    sequence: self.last_open,
+                    crashed_on: crashed_on.map(proto::ulid_bytes).unwrap_or_default(),
+                };
+                out.push(Effect::Send(address, Request::Open(open)));
+                (shard.link, shard.opening) = (Some(link.serial), Some((self.last_open, now)));
+            }
+            (None, true) => {}
+            (Some(_), false) if waits => {}
+            (Some(session), false) => {
+                let holding = leased.holding(id, session);
+                let reattach = v1::Reattach {
+                    shard: id,
+                    session,
+                    holding,
+                };
+                out.push(Effect::Send(address.clone(), Request::Reattach(reattach)));
+                let serial = link.serial;
+                shard.link = Some(serial);
+                out.push(Effect::Send(address, shard.keepalive(id, session, now)));
+                self.resend_backoffs(serial);
+            }
+            (Some(session), true) => {
+                if shard
+                    .last_keepalive
+                    .is_none_or(|last| now - last >= keepalive_every)
+                {
+                    out.push(Effect::Send(address, shard.keepalive(id, session, now)));
+                }
+            }
+        }
+    }
+}
+
+impl Leases {
+    /// Parks a lane for `pause`, counted from when the shard's leader is told. `None` wakes it. The
+    /// latest call for a lane wins. Does nothing without a stream to that leader.
+    pub fn park(&mut self, lane: Lane, pause: Option<Pause>) {
+        let shard = self.shards.get(lane.shard as usize);
+        let leader = shard.and_then(|shard| shard.leader.as_ref());
+        let Some(link) = leader.and_then(|leader| self.links.get_mut(leader)) else {
+            return;
+        };
+        let max = match pause {
+            Some(_) => PENDING_PARKS_MAX,
+            None => PENDING_LANE_HINTS_MAX,
+        };
+        if link.parks.len() < max || link.parks.contains_key(&lane) {
+            link.parks.insert(lane.clone(), pause);
+            link.hints.push(Hint::Lane(lane));
+        }
+    }
+}
+
+impl Leases {
+    fn withdraw(
+        &self,
+        shard: u32,
+        request: &v1::Withdraw,
+        leased: &mut LeasedItems,
+        out: &mut Vec<Effect>,
+    ) {
+        let Some(item) = ItemId::from_wire(request.item.as_ref()) else {
+            return;
+        };
+        let (token, session) = (request.token, self.shards[shard as usize].session);
+        match (leased.items.get_mut(&item), session) {
+            (Some(held), _) if held.token >= token || held.stage < Stage::Settling => {
+                held.withdrawn = true;
+            }
+            // The withdrawal may have overtaken a handout whose body is still being read.
+            (_, Some(session)) => {
+                leased.refuse(item, token);
+                out.push(Effect::Release {
+                    shard,
+                    item,
+                    token,
+                    session,
+                });
+            }
+            (_, None) => {}
+        }
+    }
+}
+
+/// Returns whether any result is a success. A success must always reach the queue.
+pub fn any_delivered(results: &[v1::RecipientResult]) -> bool {
+    let mut verdicts = results.iter().map(v1::RecipientResult::verdict);
+    verdicts.any(|verdict| verdict == v1::Verdict::Delivered)
 }

@@ -124,7 +124,9 @@ pub fn pass_dot<S: Stores>(
 
 /// Decides and prepares the step after a transaction. An item that needs another connection is
 /// requeued. Before another transaction, the results are journaled; if it may not start, they must
-/// be settled. \n`request` builds the results for the journal, without token or session.
+/// be settled.
+///
+/// `request` builds the results for the journal, without token or session.
 pub fn after_transaction(
     node: &mut impl Stores,
     item: ItemId,

@@ -8,16 +8,10 @@ use std::sync::Arc;
 
 use proto::v1;
 
-use super::Leases;
 use crate::Pause;
-use crate::hints::Hint;
 
 /// Maximum unsent parks per stream. Matches the queue's limit per lease session.
 pub(super) const PENDING_PARKS_MAX: usize = 100_000;
-
-/// Maximum unsent parks and wakes combined. A dropped park costs only a handout, but a dropped wake
-/// delays mail until the park ends, so every park has room for its wake.
-const PENDING_LANE_HINTS_MAX: usize = 2 * PENDING_PARKS_MAX;
 
 /// One tenant's mail of one class for one destination, on one shard.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -46,26 +40,6 @@ impl Lane {
                 tenant: self.tenant.to_string(),
                 class: self.class.to_string(),
             }),
-        }
-    }
-}
-
-impl Leases {
-    /// Parks a lane for `pause`, counted from when the shard's leader is told. `None` wakes it. The
-    /// latest call for a lane wins. Does nothing without a stream to that leader.
-    pub fn park(&mut self, lane: Lane, pause: Option<Pause>) {
-        let shard = self.shards.get(lane.shard as usize);
-        let leader = shard.and_then(|shard| shard.leader.as_ref());
-        let Some(link) = leader.and_then(|leader| self.links.get_mut(leader)) else {
-            return;
-        };
-        let max = match pause {
-            Some(_) => PENDING_PARKS_MAX,
-            None => PENDING_LANE_HINTS_MAX,
-        };
-        if link.parks.len() < max || link.parks.contains_key(&lane) {
-            link.parks.insert(lane.clone(), pause);
-            link.hints.push(Hint::Lane(lane));
         }
     }
 }
