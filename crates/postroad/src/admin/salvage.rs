@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 
+use queue::ItemState;
 use queue_node::salvage::{SalvageError, SalvagedMessage, salvage};
 use serde_json::{Value, json};
 
@@ -96,7 +97,7 @@ impl SalvageResults {
                 self.written += 1;
             }
             Err(reason) => {
-                envelope["lost"] = json!(reason);
+                envelope["lost"] = json!(reason.to_string());
                 self.lost.push(envelope.clone());
             }
         }
@@ -123,7 +124,7 @@ fn envelope(found: &SalvagedMessage) -> Value {
                 })
                 .collect();
             json!({
-                "item": id.number, "destination": item.destination.to_string(), "state": format!("{:?}", item.state),
+                "item": id.number, "destination": item.destination.to_string(), "state": state_text(&item.state),
                 "attempts": item.attempts, "reason": &*item.reason, "recipients": recipients,
             })
         })
@@ -134,6 +135,24 @@ fn envelope(found: &SalvagedMessage) -> Value {
         "size": message.size, "digest": format!("{:?}", message.digest), "eight_bit": message.eight_bit,
         "smtputf8": message.smtputf8, "is_report": message.is_report, "items": items,
     })
+}
+
+/// Formats an item's state for the envelope file. Scripts may parse this text, so it does not
+/// depend on the names of Rust types.
+fn state_text(state: &ItemState) -> String {
+    match state {
+        ItemState::Waiting { due } => format!("Waiting {{ due: Timestamp({}) }}", due.0),
+        ItemState::Leased {
+            session,
+            token,
+            deadline,
+        } => format!(
+            "Leased {{ session: LeaseSessionId({}), token: Token({}), deadline: Timestamp({}) }}",
+            session.0, token.0, deadline.0
+        ),
+        ItemState::Held { reason } => format!("Held {{ reason: {reason:?} }}"),
+        ItemState::Settled => "Settled".to_owned(),
+    }
 }
 
 fn write(path: &Path, bytes: &[u8]) -> Result<(), SalvageError> {

@@ -8,15 +8,16 @@ use std::time::Instant;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use proto::v1;
+use queue::control::CONTROL_GROUP;
 use tokio::sync::watch;
 
 use crate::digests::{DigestComparison, Digests};
 
-mod lead;
-mod versions;
-
 /// A node heard from within this time is considered up. Peers send a frame every second.
 const LIVENESS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+
+/// Maximum outdated clients named in a status report.
+const OLD_CLIENTS_REPORTED_MAX: usize = 10;
 
 /// This node's view of the cluster, shared by all its threads.
 #[derive(Clone)]
@@ -397,6 +398,101 @@ impl Directory {
     }
 }
 
+/// Confirms that this node still leads the control group. Raft notifies a deposed leader late, and
+/// rate-limit shares bypass the log, so a majority must confirm the term.
+impl Directory {
+    /// Records that a node's control group replica was in `term` when queried at `queried_at`.
+    pub fn confirm_control(&self, node: u64, term: u64, queried_at: Instant) {
+        self.write(|i| i.control_terms.insert(node, (term, queried_at)));
+    }
+
+    /// Returns this node's control group leadership, or `None` if it is not the leader.
+    pub fn control_lead(&self) -> Option<ControlLead> {
+        self.read(|i| {
+            let leader = i.leaders.get(&CONTROL_GROUP);
+            let term = leader.filter(|leader| leader.node == i.own)?.term;
+            let voters = i.voters.get(&CONTROL_GROUP)?;
+            let said = voters.iter().filter_map(|node| i.control_terms.get(node));
+            let mut times: Vec<Instant> = said
+                .filter_map(|(said, at)| (*said == term).then_some(*at))
+                .collect();
+            times.sort_by(|one, other| other.cmp(one));
+            let confirmed = times.get(voters.len() / 2).copied();
+            Some(ControlLead { term, confirmed })
+        })
+    }
+}
+
+/// Tracks the state machine version that the control group allows and the versions that this node's
+/// clients support.
+impl Directory {
+    /// Returns the newest state machine version a shard may use. Versions that depend only on the
+    /// shard's voters are always allowed.
+    pub fn allowed_version(&self) -> u32 {
+        self.read(|i| i.allowed.max(queue::version::ALLOWED_BY_CONTROL - 1))
+    }
+
+    /// Raises the allowed version, as instructed by the control group's leader.
+    pub fn set_allowed_version(&self, version: u32) {
+        let changed = self.write(|i| {
+            let changed = version > i.allowed;
+            i.allowed = i.allowed.max(version);
+            changed
+        });
+        if changed {
+            self.publish();
+        }
+    }
+
+    /// Registers an edge or delivery node that watches the topology, until the returned guard is
+    /// dropped.
+    pub fn register_client(&self, name: String, version: u32) -> ClientRegistration {
+        let id = self.write(|i| {
+            i.last_client += 1;
+            i.clients.insert(i.last_client, (name, version));
+            i.last_client
+        });
+        let directory = self.clone();
+        ClientRegistration { directory, id }
+    }
+
+    /// Returns the newest version all watching clients support (0 if there are none), and the names
+    /// of some that are older than this node.
+    pub fn client_versions(&self) -> (u32, Vec<String>) {
+        self.read(|i| {
+            let own = i.nodes.get(&i.own).map_or(0, |node| node.state_machine);
+            let old = i.clients.values().filter(|(_, version)| *version < own);
+            let old = old
+                .take(OLD_CLIENTS_REPORTED_MAX)
+                .map(|(name, _)| name.clone());
+            let all = i.clients.values().map(|(_, version)| *version).min();
+            (all.unwrap_or(0), old.collect())
+        })
+    }
+}
+
+/// This node's term as the control group's leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ControlLead {
+    /// Raft's term.
+    pub term: u64,
+    /// Latest instant at which no newer leader had been elected. `None` until a majority has
+    /// confirmed the term.
+    pub confirmed: Option<Instant>,
+}
+
+/// See [`Directory::register_client`].
+pub struct ClientRegistration {
+    directory: Directory,
+    id: u64,
+}
+
+impl Drop for ClientRegistration {
+    fn drop(&mut self) {
+        self.directory.write(|i| i.clients.remove(&self.id));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -470,5 +566,30 @@ mod tests {
             d.peer_wall_clocks(1, t0 + std::time::Duration::from_millis(20)),
             vec![1_020]
         );
+    }
+}
+
+#[cfg(test)]
+mod lead_tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn leadership_is_confirmed_by_majority_in_same_term() {
+        let directory = Directory::new(1, bytes::Bytes::new(), 1);
+        directory.set_voters(CONTROL_GROUP, vec![1, 2, 3]);
+        directory.set_leader(CONTROL_GROUP, 7, 1);
+        let confirmed = || directory.control_lead().unwrap().confirmed;
+        let early = Instant::now();
+        let late = early + Duration::from_secs(1);
+        directory.confirm_control(1, 7, late);
+        directory.confirm_control(4, 7, late);
+        directory.confirm_control(3, 8, late);
+        assert_eq!(confirmed(), None);
+        directory.confirm_control(2, 7, early);
+        assert_eq!(confirmed(), Some(early));
+        directory.set_leader(CONTROL_GROUP, 8, 3);
+        assert_eq!(directory.control_lead(), None);
     }
 }

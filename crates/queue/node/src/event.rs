@@ -25,6 +25,7 @@ use proto::v1;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use crate::mailbox::Mailbox;
+use crate::runtime::steer::SteerError;
 
 /// Error installing a snapshot. The old state is intact, and the replica node reopens with it.
 #[derive(Debug, thiserror::Error)]
@@ -150,7 +151,7 @@ pub enum StateEvent {
         /// Node ID.
         node: u64,
         /// The report, or an error if the node was unreachable.
-        report: Result<Box<v1::SteerReport>, String>,
+        report: Result<Box<v1::SteerReport>, SteerError>,
     },
     /// A request to list or change cluster members.
     Members(MembersCall),

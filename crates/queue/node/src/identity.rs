@@ -9,7 +9,7 @@ mod start;
 
 use std::collections::BTreeMap;
 
-pub use file::{DirError, Lock};
+pub use file::{DirError, IdentityDamage, Lock};
 pub use queue::{ClusterId, ParseClusterIdError};
 pub use roster::Roster;
 pub use start::{FirstStart, Introduction, check_introduction, first_start};

@@ -20,6 +20,7 @@ use rpc::grpc::peer_client::PeerClient;
 use rpc::outage::Outage;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use util::clock::unix_ms;
 
 use crate::directory::Directory;
 
@@ -159,6 +160,33 @@ impl Peers {
     }
 }
 
+/// A connection or call to another queue node failed.
+#[derive(Debug, thiserror::Error)]
+pub enum PeerError {
+    /// The address is not `host:port`.
+    #[error(transparent)]
+    Address(rpc::tls::AddressError),
+    #[error("{}", rpc::format_error_chain(.0))]
+    Connect(tonic::transport::Error),
+    #[error("{}", .0.message())]
+    Status(Box<tonic::Status>),
+    #[error("the other side closed the stream")]
+    Closed,
+    #[error("the stream broke")]
+    Broken,
+}
+
+impl From<tonic::Status> for PeerError {
+    fn from(status: tonic::Status) -> PeerError {
+        PeerError::Status(Box::new(status))
+    }
+}
+
+/// Parses a peer's address.
+pub fn endpoint(address: &str) -> Result<tonic::transport::Endpoint, PeerError> {
+    rpc::tls::endpoint(address).map_err(PeerError::Address)
+}
+
 /// A peer's address, with the identity this node presents to it.
 #[derive(Clone)]
 pub struct Route {
@@ -173,11 +201,11 @@ pub struct Route {
 
 impl Route {
     /// A new connection.
-    pub async fn connect(&self) -> Result<tonic::transport::Channel, String> {
+    pub async fn connect(&self) -> Result<tonic::transport::Channel, PeerError> {
         let connector = rpc::tls::Connector::to_node(self.tls.clone(), &self.to.to_string());
-        let endpoint = rpc::tls::endpoint(&self.address)?;
+        let endpoint = endpoint(&self.address)?;
         let connecting = endpoint.connect_with_connector(connector).await;
-        connecting.map_err(|e| rpc::format_error_chain(&e))
+        connecting.map_err(PeerError::Connect)
     }
 
     async fn run(
@@ -192,7 +220,7 @@ impl Route {
                 tracing::warn!(
                     node = self.to,
                     address = self.address,
-                    error,
+                    error = error.to_string(),
                     "no connection to a replica; trying again"
                 );
             }
@@ -212,15 +240,12 @@ impl Route {
         &self,
         mail: &mut mpsc::Receiver<v1::RaftMessage>,
         bytes: Option<&std::sync::atomic::AtomicUsize>,
-    ) -> Result<(), String> {
+    ) -> Result<(), PeerError> {
         let channel = self.connect().await?;
         let mut client =
             PeerClient::new(channel).max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
         let (frames, outgoing) = mpsc::channel(FRAMES_AHEAD);
-        let call = client
-            .exchange(ReceiverStream::new(outgoing))
-            .await
-            .map_err(|s| s.message().to_owned())?;
+        let call = client.exchange(ReceiverStream::new(outgoing)).await?;
         let mut acks = call.into_inner();
         if let Some(time) = self.outage.record_success(Instant::now()) {
             tracing::info!(
@@ -240,7 +265,7 @@ impl Route {
             tokio::select! {
                 n = mail.recv_many(&mut batch, 256) => if n == 0 { return Ok(()) },
                 ended = acks.message() => {
-                    return Err(ended.err().map_or("the other side closed the stream".to_owned(), |s| s.message().to_owned()));
+                    return Err(ended.err().map_or(PeerError::Closed, PeerError::from));
                 }
                 changed = leads.changed(), if bytes.is_none() => match changed {
                     Ok(()) => announce_at = Instant::now(),
@@ -272,10 +297,7 @@ impl Route {
                     size += wire_size(&message);
                     frame.messages.push(message);
                 }
-                frames
-                    .send(frame)
-                    .await
-                    .map_err(|_| "the stream broke".to_owned())?;
+                frames.send(frame).await.map_err(|_| PeerError::Broken)?;
                 if rest.peek().is_none() {
                     break;
                 }
@@ -290,7 +312,7 @@ impl Route {
             from_node: self.own.node,
             to_node: self.to,
             from_incarnation: self.own.incarnation.clone(),
-            wall_ms: crate::clock::wall_ms(),
+            wall_ms: unix_ms(),
             full: self.directory.own_full(),
             messages: Vec::new(),
             leads: Vec::new(),

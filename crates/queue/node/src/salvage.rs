@@ -25,6 +25,28 @@ use crate::runtime::track_body_locations;
 /// Messages per table read.
 const PAGE: usize = 256;
 
+/// Why a message's body cannot be recovered.
+#[derive(Debug, thiserror::Error)]
+pub enum LostBody {
+    /// Neither the metadata nor the log locates one of its entries.
+    #[error("entry {index} of group {group}: nothing says where it lies")]
+    NoLocation {
+        /// The Raft group.
+        group: u32,
+        /// The index of the entry.
+        index: u64,
+    },
+    /// One of its entries is unreadable.
+    #[error(transparent)]
+    Read(#[from] wal::SalvageReadError),
+    /// An entry is shorter than the message row says.
+    #[error("the reference reaches beyond the entry's data")]
+    OutOfRange,
+    /// The assembled body does not match its digest.
+    #[error("the body does not have the digest that it was accepted with")]
+    DigestMismatch,
+}
+
 /// A message that was in the queue.
 #[derive(Debug)]
 pub struct SalvagedMessage {
@@ -35,7 +57,7 @@ pub struct SalvagedMessage {
     /// The remaining queue items and their recipients.
     pub items: Vec<(ItemId, Arc<Item>, Vec<Arc<Recipient>>)>,
     /// The message content, or a description of the part that is unreadable.
-    pub body: Result<Bytes, String>,
+    pub body: Result<Bytes, LostBody>,
 }
 
 /// An error that prevents salvage from starting or continuing.
@@ -58,7 +80,9 @@ pub enum SalvageError {
 }
 
 /// Calls `on_message` for each message recoverable from the directory `data`. Returns descriptions
-/// of anything unreadable other than bodies. \n`work` is an empty directory for metadata copies,
+/// of anything unreadable other than bodies.
+///
+/// `work` is an empty directory for metadata copies,
 /// which the caller removes.
 ///
 /// # Errors
@@ -155,7 +179,7 @@ fn replay(
                 decode(&context, STATE_MACHINE_VERSION).map_err(|error| error.to_string())
             }
             Ok(_) => continue,
-            Err(error) => Err(error),
+            Err(error) => Err(error.to_string()),
         };
         match command {
             Ok(facts) => {
@@ -228,26 +252,26 @@ fn items(
         .collect()
 }
 
-fn body(rows: &GroupState, survey: &SalvageScan, message: &Message) -> Result<Bytes, String> {
+fn body(rows: &GroupState, survey: &SalvageScan, message: &Message) -> Result<Bytes, LostBody> {
     let (replica, group) = (rows.group(), group_of(rows.group()));
     let mut whole = BytesMut::new();
     for extent in &message.body {
         let Some(location) = rows.locate(extent.index) else {
-            return Err(format!(
-                "entry {} of group {group}: nothing says where it lies",
-                extent.index
-            ));
+            return Err(LostBody::NoLocation {
+                group,
+                index: extent.index,
+            });
         };
         let (_, data) = survey.read(location, replica, extent.index)?;
         let from = extent.offset as usize;
         let piece = data
             .get(from..)
             .and_then(|d| d.get(..extent.length as usize));
-        whole.extend_from_slice(piece.ok_or("the reference reaches beyond the entry's data")?);
+        whole.extend_from_slice(piece.ok_or(LostBody::OutOfRange)?);
     }
     match message.body_digest().matches(&whole) {
         true => Ok(whole.freeze()),
-        false => Err("the body does not have the digest that it was accepted with".to_owned()),
+        false => Err(LostBody::DigestMismatch),
     }
 }
 

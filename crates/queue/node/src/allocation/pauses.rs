@@ -15,6 +15,20 @@ const NAME_BYTES_MAX: usize = 253;
 /// The actor and the reason are truncated to this many bytes.
 const TEXT_BYTES_MAX: usize = 100;
 
+/// Why a pause request is rejected.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PauseError {
+    #[error("the pause names no mail; give a provider, a tenant or a class")]
+    NoScope,
+    #[error("a name has at most {NAME_BYTES_MAX} octets")]
+    NameTooLong,
+    #[error(
+        "there is no room for more pauses (at most {PAUSES_MAX}, in 32 KiB); resume some, or pause \
+         a whole tenant or class"
+    )]
+    Full,
+}
+
 /// Returns all stored pauses, including those that expired since the last write.
 pub(crate) fn stored_pauses(all: &Configuration) -> Vec<v1::ManualPause> {
     let held = all.documents().get(PAUSES_KEY);
@@ -31,7 +45,7 @@ pub(crate) fn apply_request(
     all: &Configuration,
     request: &v1::PauseRequest,
     now_ms: u64,
-) -> Result<(Vec<v1::ManualPause>, Option<v1::PutConfigCommand>), String> {
+) -> Result<(Vec<v1::ManualPause>, Option<v1::PutConfigCommand>), PauseError> {
     let mut pauses = stored_pauses(all);
     pauses.retain(|pause| pause.until_ms == 0 || pause.until_ms > now_ms);
     let Some(requested) = &request.pause else {
@@ -39,10 +53,10 @@ pub(crate) fn apply_request(
     };
     let names = [&requested.provider, &requested.tenant, &requested.class];
     if names.iter().all(|name| name.is_empty()) {
-        return Err("the pause names no mail; give a provider, a tenant or a class".into());
+        return Err(PauseError::NoScope);
     }
     if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
-        return Err(format!("a name has at most {NAME_BYTES_MAX} octets"));
+        return Err(PauseError::NameTooLong);
     }
     let before = pauses.len();
     pauses.retain(|pause| [&pause.provider, &pause.tenant, &pause.class] != names);
@@ -64,9 +78,7 @@ pub(crate) fn apply_request(
     let stored = v1::ManualPauses { pauses };
     let body = Bytes::from(stored.encode_to_vec());
     if stored.pauses.len() > PAUSES_MAX || body.len() > resource::document::BODY_BYTES_MAX {
-        return Err(format!(
-            "there is no room for more pauses (at most {PAUSES_MAX}, in 32 KiB); resume some, or pause a whole tenant or class"
-        ));
+        return Err(PauseError::Full);
     }
     let mut put = v1::PutConfigCommand {
         writer: WRITER.to_owned(),
@@ -113,7 +125,7 @@ mod tests {
                     .unwrap();
             }
             let ends: Vec<u64> = pauses.iter().map(|pause| pause.until_ms).collect();
-            Ok::<_, String>((is_changed, ends))
+            Ok::<_, PauseError>((is_changed, ends))
         };
         assert_eq!(ask("gmail", 10, false, 100), Ok((true, vec![110])));
         assert_eq!(ask("gmail", 50, false, 100), Ok((true, vec![150])));
@@ -123,12 +135,14 @@ mod tests {
         assert!(
             ask("", 0, false, 150)
                 .unwrap_err()
+                .to_string()
                 .contains("names no mail")
         );
         (0..PAUSES_MAX).for_each(|n| assert!(ask(&format!("p{n}"), 0, false, 150).is_ok()));
         assert!(
             ask("one-more", 0, false, 150)
                 .unwrap_err()
+                .to_string()
                 .contains("no room")
         );
     }

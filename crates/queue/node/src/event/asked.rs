@@ -16,7 +16,8 @@ pub enum ShardRequest {
     Act(v1::ActRequest, oneshot::Sender<v1::ActResponse>),
     /// Another request, restricted to one tenant's mail.
     OfTenant(String, Box<ShardRequest>),
-    /// Looks up where a range of a message body is stored.
+    /// Looks up where a range of a message body is stored. If this node does not lead the shard,
+    /// the response is `Err` with the leader's address.
     Locate(
         v1::FetchRequest,
         oneshot::Sender<Result<Vec<BodyPiece>, String>>,

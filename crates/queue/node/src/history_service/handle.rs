@@ -58,10 +58,23 @@ impl Default for HistoryConfig {
     }
 }
 
+/// Why a node has no history store.
+#[derive(Debug, thiserror::Error)]
+enum StoreUnavailable {
+    #[error("the history in {} cannot be opened: {error}; repair or remove the directory and restart \
+         the node", directory.display())]
+    Open {
+        directory: std::path::PathBuf,
+        error: std::io::Error,
+    },
+    #[error("the queue node is stopping")]
+    Stopping,
+}
+
 /// The history of one queue node. Only the methods that say so block.
 pub struct History {
     /// The store, or why there is none.
-    store: Mutex<Result<Arc<Store>, String>>,
+    store: Mutex<Result<Arc<Store>, StoreUnavailable>>,
     /// The shards of which this node has a replica. The store also has those that are being handed
     /// over.
     hosted: Mutex<BTreeSet<u32>>,
@@ -93,9 +106,12 @@ impl History {
         last_ms: u64,
     ) -> Arc<History> {
         let directory = data.join("history");
-        let store = Store::open(&directory).map(Arc::new).map_err(|error| {
-            format!("the history in {} cannot be opened: {error}; repair or remove the directory and restart the node", directory.display())
-        });
+        let store = Store::open(&directory)
+            .map(Arc::new)
+            .map_err(|error| StoreUnavailable::Open {
+                directory: directory.clone(),
+                error,
+            });
         let changes: Vec<_> = (0..shards).map(|_| watch::Sender::new(())).collect();
         let senders = changes.clone();
         match &store {
@@ -196,10 +212,7 @@ impl History {
     /// Closes the store, so that it can be opened again while connections still hold this value.
     /// Returns false if a query still uses it. Blocking.
     pub fn close(&self) -> bool {
-        let store = std::mem::replace(
-            &mut *self.store.lock(),
-            Err("the queue node is stopping".into()),
-        );
+        let store = std::mem::replace(&mut *self.store.lock(), Err(StoreUnavailable::Stopping));
         for sender in &self.changes {
             sender.send_replace(());
         }
@@ -214,7 +227,10 @@ impl History {
 
     /// The result must not be held across an `await`, because [`History::close`] waits for it.
     pub(crate) fn store(&self) -> Result<Arc<Store>, Status> {
-        self.store.lock().clone().map_err(Status::unavailable)
+        match &*self.store.lock() {
+            Ok(store) => Ok(store.clone()),
+            Err(error) => Err(Status::unavailable(error.to_string())),
+        }
     }
 
     pub(crate) fn hosted(&self) -> MutexGuard<'_, BTreeSet<u32>> {

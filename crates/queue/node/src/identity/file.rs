@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use wal::Disk;
 
-use super::{Identity, StoreState};
+use super::{Identity, ParseClusterIdError, StoreState};
 
 const NAME: &str = "IDENTITY";
 const FIRST_LINE: &str = "postroad store identity, version 1";
@@ -32,7 +32,7 @@ pub enum DirError {
         /// The file.
         path: PathBuf,
         /// What is wrong.
-        what: String,
+        what: IdentityDamage,
     },
     /// An I/O operation failed.
     #[error("{}: {source}", path.display())]
@@ -42,6 +42,38 @@ pub enum DirError {
         /// The underlying error.
         source: io::Error,
     },
+}
+
+/// What is wrong with an identity file.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityDamage {
+    /// The file is not UTF-8.
+    #[error("it is not text")]
+    NotText,
+    /// The checksum does not match.
+    #[error("its checksum does not fit")]
+    Checksum,
+    /// The first line names another format or version.
+    #[error("it begins with {0:?}, this program reads {FIRST_LINE:?}")]
+    UnknownFormat(String),
+    /// The named line is missing.
+    #[error("it has no {0}")]
+    MissingField(&'static str),
+    /// The cluster ID is invalid.
+    #[error(transparent)]
+    ClusterId(#[from] ParseClusterIdError),
+    /// The named value is not a number.
+    #[error("{0} is no number")]
+    NotANumber(&'static str),
+    /// The state is not a known one.
+    #[error("its state is {0:?}")]
+    UnknownState(String),
+    /// A line after the fixed fields does not describe a peer.
+    #[error("it says {0:?}")]
+    UnexpectedLine(String),
+    /// An incarnation is not hexadecimal.
+    #[error("{0:?} is no incarnation")]
+    Incarnation(String),
 }
 
 /// The lock on a data directory; it is given back when this is dropped or the process dies.
@@ -104,12 +136,12 @@ impl Identity {
         };
         let mut bytes = vec![0; file.size().map_err(io)?.min(MAX_FILE_BYTES) as usize];
         let read = file.read_at(&mut bytes, 0).map_err(io)?;
-        let damaged = |what: String| DirError::Damaged {
+        let damaged = |what| DirError::Damaged {
             path: path.clone(),
             what,
         };
         let text =
-            std::str::from_utf8(&bytes[..read]).map_err(|_| damaged("it is not text".into()))?;
+            std::str::from_utf8(&bytes[..read]).map_err(|_| damaged(IdentityDamage::NotText))?;
         parse(text).map(Some).map_err(damaged)
     }
 
@@ -163,50 +195,50 @@ fn print(identity: &Identity) -> String {
     text
 }
 
-fn parse(text: &str) -> Result<Identity, String> {
-    let body_len = text.rfind("crc32c ").ok_or("it has no checksum")?;
+fn parse(text: &str) -> Result<Identity, IdentityDamage> {
+    let body_len = text
+        .rfind("crc32c ")
+        .ok_or(IdentityDamage::MissingField("checksum"))?;
     let (body, sum) = text.split_at(body_len);
     if sum != format!("crc32c {:08x}\n", crc32c::crc32c(body.as_bytes())) {
-        return Err("its checksum does not fit".into());
+        return Err(IdentityDamage::Checksum);
     }
     let mut lines = body.lines();
     let first = lines.next().unwrap_or_default();
     if first != FIRST_LINE {
-        return Err(format!(
-            "it begins with {first:?}, this program reads {FIRST_LINE:?}"
-        ));
+        return Err(IdentityDamage::UnknownFormat(first.to_owned()));
     }
-    let mut field = |name: &str| {
+    let mut field = |name: &'static str| {
         let line = lines
             .next()
             .and_then(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.map(str::to_owned)
-            .ok_or_else(|| format!("it has no {name}"))
+            .ok_or(IdentityDamage::MissingField(name))
     };
-    let cluster = field("cluster")?
-        .parse()
-        .map_err(|error| format!("{error}"))?;
+    let cluster = field("cluster")?.parse()?;
     let node = field("node")?
         .parse()
-        .map_err(|_| "its node id is no number")?;
+        .map_err(|_| IdentityDamage::NotANumber("its node id"))?;
     let incarnation = hex(&field("incarnation")?)?;
     let state = match field("state")?.as_str() {
         "starting" => StoreState::Starting,
         "joining" => StoreState::Joining,
         "member" => StoreState::Member,
-        other => return Err(format!("its state is {other:?}")),
+        other => return Err(IdentityDamage::UnknownState(other.to_owned())),
     };
     let shards = field("shards")?
         .parse()
-        .map_err(|_| "its number of shards is no number")?;
+        .map_err(|_| IdentityDamage::NotANumber("its number of shards"))?;
     let mut known = BTreeMap::new();
     for line in lines {
         let peer = line
             .strip_prefix("peer ")
             .and_then(|peer| peer.split_once(' '));
-        let (peer, incarnation) = peer.ok_or_else(|| format!("it says {line:?}"))?;
+        let (peer, incarnation) =
+            peer.ok_or_else(|| IdentityDamage::UnexpectedLine(line.to_owned()))?;
         known.insert(
-            peer.parse().map_err(|_| "a peer's id is no number")?,
+            peer.parse()
+                .map_err(|_| IdentityDamage::NotANumber("a peer's id"))?,
             hex(incarnation)?,
         );
     }
@@ -220,8 +252,8 @@ fn parse(text: &str) -> Result<Identity, String> {
     })
 }
 
-fn hex(text: &str) -> Result<u128, String> {
-    u128::from_str_radix(text, 16).map_err(|_| format!("{text:?} is no incarnation"))
+fn hex(text: &str) -> Result<u128, IdentityDamage> {
+    u128::from_str_radix(text, 16).map_err(|_| IdentityDamage::Incarnation(text.to_owned()))
 }
 
 #[cfg(test)]
@@ -237,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_round_trips() -> Result<(), String> {
+    fn identity_round_trips() -> Result<(), IdentityDamage> {
         let member = Identity {
             state: StoreState::Member,
             ..identity()

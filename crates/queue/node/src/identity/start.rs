@@ -97,7 +97,8 @@ pub fn first_start(
             asking.push(node);
             continue;
         };
-        if let Err(text) = may_start_with(own, node, other) {
+        if let Err(conflict) = may_start_with(own, node, other) {
+            let text = conflict.to_string();
             return FirstStart::Refuse { text };
         }
         known.insert(node, other.incarnation);
@@ -109,27 +110,92 @@ pub fn first_start(
     }
 }
 
-fn may_start_with(own: &Introduction, address_of: u64, other: &Introduction) -> Result<(), String> {
+/// Why two nodes must not be in one cluster. The text tells the operator what to do.
+#[derive(Debug, thiserror::Error)]
+enum Conflict {
+    #[error(
+        "the address of node {expected} in --initial-cluster is answered by node {found}; correct \
+         the addresses"
+    )]
+    WrongAddress { expected: u64, found: u64 },
+    #[error(
+        "node {0} was started with --initial-cluster-state existing and waits for a cluster; start \
+         all first nodes with new"
+    )]
+    PeerIsJoining(u64),
+    #[error(
+        "node {member} is a member of a cluster that began without node {own}; start this node \
+         with --initial-cluster-state existing to join it"
+    )]
+    BeganWithoutThisNode { member: u64, own: u64 },
+    #[error(
+        "the cluster began without node {0}; start it with --initial-cluster-state existing to \
+         join it"
+    )]
+    BeganWithoutPeer(u64),
+    #[error(
+        "two stores call themselves node {0}; give one of them a new node id and an empty directory"
+    )]
+    DuplicateId(u64),
+    #[error(
+        "node {0} already took part with another data directory; replace it with a new id: remove \
+         node {0} from the cluster, then start a node with an id that was never used, an empty \
+         directory and --initial-cluster-state existing"
+    )]
+    ReusedId(u64),
+    #[error(
+        "node {own} has {flag} {ours}, node {other} has {theirs}; give all initial nodes the same"
+    )]
+    Argument {
+        flag: &'static str,
+        own: u64,
+        ours: String,
+        other: u64,
+        theirs: String,
+    },
+    #[error(
+        "node {own} has --shards {ours}, node {other} has {theirs}; the number never changes after \
+         the first start, so give all nodes the same"
+    )]
+    Shards {
+        own: u64,
+        ours: u32,
+        other: u64,
+        theirs: u32,
+    },
+    #[error(
+        "node {own} belongs to cluster {ours}, node {other} to cluster {theirs}; check \
+         --cluster-id, the addresses and the data directories"
+    )]
+    Cluster {
+        own: u64,
+        ours: ClusterId,
+        other: u64,
+        theirs: ClusterId,
+    },
+}
+
+fn may_start_with(
+    own: &Introduction,
+    address_of: u64,
+    other: &Introduction,
+) -> Result<(), Conflict> {
     if other.node != address_of {
-        return Err(format!(
-            "the address of node {address_of} in --initial-cluster is answered by node {}; correct the addresses",
-            other.node
-        ));
+        return Err(Conflict::WrongAddress {
+            expected: address_of,
+            found: other.node,
+        });
     }
     same_arguments(own, other)?;
     match (other.state, other.known.get(&own.node)) {
         (StoreState::Starting, _) => Ok(()),
-        (StoreState::Joining, _) => Err(format!(
-            "node {} was started with --initial-cluster-state existing and waits for a cluster; start all first nodes with new",
-            other.node
-        )),
+        (StoreState::Joining, _) => Err(Conflict::PeerIsJoining(other.node)),
         (StoreState::Member, Some(recorded)) if *recorded == own.incarnation => Ok(()),
-        (StoreState::Member, Some(_)) => Err(reused_id_message(own.node)),
-        (StoreState::Member, None) => Err(format!(
-            "node {} is a member of a cluster that began without node {}; start this node with --initial-cluster-state \
-             existing to join it",
-            other.node, own.node
-        )),
+        (StoreState::Member, Some(_)) => Err(Conflict::ReusedId(own.node)),
+        (StoreState::Member, None) => Err(Conflict::BeganWithoutThisNode {
+            member: other.node,
+            own: own.node,
+        }),
     }
 }
 
@@ -139,22 +205,16 @@ pub fn check_introduction(own: &Introduction, asking: &Introduction) -> Option<S
     let refused = if asking.cluster != own.cluster {
         Err(other_cluster(own, asking))
     } else if asking.node == own.node && asking.incarnation != own.incarnation {
-        Err(format!(
-            "two stores call themselves node {}; give one of them a new node id and an empty directory",
-            own.node
-        ))
+        Err(Conflict::DuplicateId(own.node))
     } else {
         match (own.state, own.known.get(&asking.node)) {
             (StoreState::Member, Some(recorded)) if *recorded != asking.incarnation => {
-                Err(reused_id_message(asking.node))
+                Err(Conflict::ReusedId(asking.node))
             }
             (StoreState::Member, None)
                 if asking.state == StoreState::Starting && asking.node != own.node =>
             {
-                Err(format!(
-                    "the cluster began without node {}; start it with --initial-cluster-state existing to join it",
-                    asking.node
-                ))
+                Err(Conflict::BeganWithoutPeer(asking.node))
             }
             // Members compare only the shard count. The replication factor can change after
             // bootstrap.
@@ -165,10 +225,10 @@ pub fn check_introduction(own: &Introduction, asking: &Introduction) -> Option<S
             (StoreState::Starting | StoreState::Joining, _) => Ok(()),
         }
     };
-    refused.err()
+    refused.err().map(|conflict| conflict.to_string())
 }
 
-fn same_arguments(own: &Introduction, other: &Introduction) -> Result<(), String> {
+fn same_arguments(own: &Introduction, other: &Introduction) -> Result<(), Conflict> {
     if own.cluster != other.cluster {
         return Err(other_cluster(own, other));
     }
@@ -177,11 +237,14 @@ fn same_arguments(own: &Introduction, other: &Introduction) -> Result<(), String
     if other.state == StoreState::Member {
         return Ok(());
     }
-    let differs = |what, ours: &str, theirs: &str| {
-        let (us, them) = (own.node, other.node);
-        Err(format!(
-            "node {us} has {what} {ours}, node {them} has {theirs}; give all initial nodes the same"
-        ))
+    let differs = |flag, ours: &str, theirs: &str| {
+        Err(Conflict::Argument {
+            flag,
+            own: own.node,
+            ours: ours.to_owned(),
+            other: other.node,
+            theirs: theirs.to_owned(),
+        })
     };
     if own.replication_factor != other.replication_factor {
         let (ours, theirs) = (
@@ -200,29 +263,25 @@ fn same_arguments(own: &Introduction, other: &Introduction) -> Result<(), String
     Ok(())
 }
 
-fn same_shards(own: &Introduction, other: &Introduction) -> Result<(), String> {
+fn same_shards(own: &Introduction, other: &Introduction) -> Result<(), Conflict> {
     if own.shards == other.shards {
         return Ok(());
     }
-    Err(format!(
-        "node {} has --shards {}, node {} has {}; the number never changes after the first start, so give all nodes the \
-         same",
-        own.node, own.shards, other.node, other.shards
-    ))
+    Err(Conflict::Shards {
+        own: own.node,
+        ours: own.shards,
+        other: other.node,
+        theirs: other.shards,
+    })
 }
 
-fn other_cluster(own: &Introduction, other: &Introduction) -> String {
-    format!(
-        "node {} belongs to cluster {}, node {} to cluster {}; check --cluster-id, the addresses and the data directories",
-        own.node, own.cluster, other.node, other.cluster
-    )
-}
-
-fn reused_id_message(node: u64) -> String {
-    format!(
-        "node {node} already took part with another data directory; replace it with a new id: remove node {node} from the \
-         cluster, then start a node with an id that was never used, an empty directory and --initial-cluster-state existing"
-    )
+fn other_cluster(own: &Introduction, other: &Introduction) -> Conflict {
+    Conflict::Cluster {
+        own: own.node,
+        ours: own.cluster,
+        other: other.node,
+        theirs: other.cluster,
+    }
 }
 
 #[cfg(test)]

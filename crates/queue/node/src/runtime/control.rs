@@ -1,31 +1,34 @@
 //! The control group on the state thread: its entries, and what its leader proposes.
 
-mod calls;
-mod compare;
-mod declared;
-mod list;
-mod upgrade;
-
-pub use calls::not_leader;
-pub use declared::redirect_put;
-
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use leader::placement::{PlacementController, ProposalKind, UNRESPONSIVE_AFTER};
+use leader::{KnownVersions, Ticket, UpgradeChoice, UpgradeGate, UpgradeStatus};
 use proto::v1;
-use queue::control::{Cluster, ControlCommand, ControlEffect, ControlState};
+use queue::config::{Configuration, Put, PutRefusal};
+use queue::control::{
+    Cluster, ControlCommand, ControlEffect, ControlState, GroupName, LeadershipPause, NodeRow,
+    Placement, node_of,
+};
+use queue::version::DOCUMENTS;
+use replica::node::{Ack, Committed, Proposal};
+use replica::state::{ConfigRow, GroupState};
+use replica::wire::config::put_from_request;
+use replica::wire::log::WireError;
+use replica::wire::{config, control};
+use resource::document::UPGRADE_KEY;
 use tokio::sync::{oneshot, watch};
 
+use super::steer::SteerError;
 use super::{Health, SeenNodes};
 use crate::config_broadcaster::ConfigBroadcaster;
 use crate::directory::Directory;
-use leader::placement::{PlacementController, ProposalKind};
-use leader::{Ticket, UpgradeGate};
-use replica::node::{Ack, Committed, Proposal};
-use replica::state::GroupState;
+use crate::event::{MembersCall, PutCall, UpgradeCommand};
 
 /// Delay before retrying a proposal with no known outcome.
 const PROPOSAL_RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -33,6 +36,31 @@ const PROPOSAL_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Interval between the leader's planning passes. Each scans all groups and nodes on the thread
 /// that also handles mail.
 const PLANNING_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Duration of a leadership pause in milliseconds, unless the node restarts first. Ten minutes is
+/// enough to drain a machine.
+const LEADERSHIP_PAUSE_MS: u64 = 10 * 60 * 1000;
+
+type Answer = oneshot::Sender<v1::ChangeMembersResponse>;
+
+/// Documents of one digest: applying it takes a few milliseconds.
+const DIGEST_ROWS: u32 = 500;
+
+/// Maximum documents per digest, regardless of what the entry requests.
+const DIGEST_ROWS_MAX: u32 = 2_000;
+
+/// Delay between two digests of a pass.
+const DIGEST_PAUSE: Duration = Duration::from_secs(1);
+
+/// Delay between two passes.
+const PASS_PAUSE: Duration = Duration::from_secs(600);
+
+/// Delay before a new leader's first pass.
+const FIRST_PASS: Duration = Duration::from_secs(10);
+
+/// Config writer name for the operator's upgrade choice. It is stored as a document, which all
+/// releases preserve.
+const WRITER: &str = "postroad-upgrade";
 
 /// Settings for creating a control group replica on this node.
 #[derive(Clone)]
@@ -55,6 +83,40 @@ pub struct ControlSettings {
     pub supported_version: u32,
     /// Delay before activating a version that every node supports.
     pub upgrade_after: Duration,
+}
+
+/// An upgrade choice cannot be stored.
+#[derive(Debug, thiserror::Error)]
+enum ChoiceError {
+    #[error(transparent)]
+    Invalid(#[from] WireError),
+    #[error(transparent)]
+    Refused(#[from] PutRefusal),
+}
+
+/// A node cannot be removed while one of its groups has no leader.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{} has no leader now and would lose its quorum for good; it is on nodes {}: {}",
+    GroupName(*group),
+    voters.join(", "),
+    self.advice()
+)]
+struct LeaderlessGroup {
+    group: u32,
+    voters: Vec<String>,
+    /// The voters that do not respond.
+    silent: Vec<String>,
+}
+
+impl LeaderlessGroup {
+    fn advice(&self) -> String {
+        if self.silent.is_empty() {
+            "all of them answer, so an election is under way; try again in a few seconds".to_owned()
+        } else {
+            format!("start node {} again first", self.silent.join(" or node "))
+        }
+    }
 }
 
 /// Instructions that the control group's leader sends to every node.
@@ -84,7 +146,7 @@ pub struct Control {
     /// Pending config writes, by ticket.
     puts: BTreeMap<Ticket, oneshot::Sender<v1::PutConfigResponse>>,
     controller: PlacementController,
-    pass: compare::Pass,
+    pass: Pass,
     gate: UpgradeGate,
     /// Newest state machine version supported by all voters, as of the last check.
     min_voter_version: u32,
@@ -100,8 +162,8 @@ impl Control {
         settings: ControlSettings,
     ) -> Result<Control, replica::wire::log::WireError> {
         let state = replica::wire::control::state_from_bytes(&rows.blob())?;
-        declared::check_version(&state, settings.supported_version)?;
-        let recovered = declared::recover(&rows)?;
+        check_version(&state, settings.supported_version)?;
+        let recovered = recover(&rows)?;
         settings.config_broadcaster.write(|all| *all = recovered);
         Ok(Control {
             rows,
@@ -118,7 +180,7 @@ impl Control {
             waiting: BTreeMap::new(),
             puts: BTreeMap::new(),
             controller: PlacementController::new(Instant::now()),
-            pass: compare::Pass::new(Instant::now()),
+            pass: Pass::new(Instant::now()),
         })
     }
 
@@ -132,8 +194,8 @@ impl Control {
         directory: &Directory,
     ) -> Result<(), replica::wire::log::WireError> {
         self.state = replica::wire::control::state_from_bytes(&rows.blob())?;
-        declared::check_version(&self.state, self.settings.supported_version)?;
-        let recovered = declared::recover(&rows)?;
+        check_version(&self.state, self.settings.supported_version)?;
+        let recovered = recover(&rows)?;
         self.settings
             .config_broadcaster
             .write(|all| *all = recovered);
@@ -161,7 +223,7 @@ impl Control {
         self.ready = ready;
         self.settings.config_broadcaster.set_open(ready);
         self.controller = PlacementController::new(Instant::now());
-        self.pass = compare::Pass::new(Instant::now());
+        self.pass = Pass::new(Instant::now());
     }
 
     /// Records the log indexes of committed proposals.
@@ -332,11 +394,14 @@ impl Control {
     pub fn on_node_report(
         &mut self,
         node: u64,
-        report: Result<Box<v1::SteerReport>, String>,
+        report: Result<Box<v1::SteerReport>, SteerError>,
         now: Instant,
     ) {
         if self.leads.is_some() {
-            self.controller.record_report(node, report, now);
+            match report {
+                Ok(report) => self.controller.record_report(node, report, now),
+                Err(error) => self.controller.record_failure(node, &error),
+            }
         }
     }
 
@@ -395,5 +460,840 @@ impl Drop for Control {
         self.settings
             .config_broadcaster
             .write(|all| *all = Default::default());
+    }
+}
+
+/// Membership requests to the control group's leader: adding and removing nodes, and moving
+/// leadership.
+impl Control {
+    /// Responds to a request, or returns a proposal and responds when it is applied. `leader` is
+    /// the redirect address.
+    pub fn call(&mut self, call: MembersCall, leader: &str, now: Instant) -> Option<Proposal> {
+        // A new leader has no node reports yet. It would treat every node as down, and a leadership
+        // pause without a process ID would end at the node's first report. The client retries
+        // shortly.
+        let lacks_reports = !matches!(call, MembersCall::List(_) | MembersCall::Add(..))
+            && !self.controller.is_warmed_up(now);
+        if !self.ready || self.leads.is_none() || self.state.cluster.is_none() || lacks_reports {
+            not_leader(call, leader);
+            return None;
+        }
+        let (command, answer) = match call {
+            MembersCall::List(answer) => {
+                let _ = answer.send(self.list(now));
+                return None;
+            }
+            MembersCall::Add(add, answer) => {
+                let command = ControlCommand::AddNode {
+                    node: add.node,
+                    peer_address: add.peer_address.into(),
+                    client_address: add.client_address.into(),
+                    zone: add.zone.into(),
+                };
+                (command, answer)
+            }
+            MembersCall::Remove(node, answer) => {
+                if let Err(refusal) = self.may_remove(node, now) {
+                    refuse(answer, refusal.to_string());
+                    return None;
+                }
+                (ControlCommand::RemoveNode { node }, answer)
+            }
+            MembersCall::MoveLeaders(node, answer) => {
+                let heard = self.controller.last_report.get(&node);
+                let rest = LeadershipPause {
+                    // A node that is down leads nothing, and its next process may lead.
+                    process: heard.map_or(0, |heard| heard.report.process),
+                    until_ms: self.wall_ms + LEADERSHIP_PAUSE_MS,
+                };
+                (ControlCommand::PauseLeadership { node, rest }, answer)
+            }
+            MembersCall::SetFactor(factor, answer) => {
+                let command = ControlCommand::SetReplicationFactor { factor };
+                // Members whose program is older would halt at the entry.
+                if self.state.version_in_force() < command.min_version() {
+                    let text = "an older program takes part in the control group: bring all queue nodes to one version first";
+                    refuse(answer, text.to_owned());
+                    return None;
+                }
+                (command, answer)
+            }
+            MembersCall::Upgrade(request, answer) => {
+                return self.handle_upgrade_command(request, answer, now);
+            }
+        };
+        let proposal = self.proposal(&command);
+        self.waiting.insert(proposal.ticket, answer);
+        Some(proposal)
+    }
+
+    /// Rejects removing a node if one of its groups has no leader. That group cannot change members
+    /// and may be about to lose mail, so an operator must check first.
+    fn may_remove(&self, node: u64, now: Instant) -> Result<(), LeaderlessGroup> {
+        if self.state.leaving.contains(&node) {
+            return Ok(());
+        }
+        for (id, placement) in &self.state.groups {
+            if placement.peer_on(node).is_some() && self.controller.leader_of(*id, now).is_none() {
+                let voters: Vec<String> = placement
+                    .voters
+                    .iter()
+                    .map(|peer| node_of(*peer).to_string())
+                    .collect();
+                let silent: Vec<String> = placement
+                    .voters
+                    .iter()
+                    .map(|peer| node_of(*peer))
+                    .filter(|node| {
+                        self.controller
+                            .silence(*node, now)
+                            .is_none_or(|s| s >= UNRESPONSIVE_AFTER)
+                    })
+                    .map(|node| node.to_string())
+                    .collect();
+                return Err(LeaderlessGroup {
+                    group: *id,
+                    voters,
+                    silent,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Responds to the request that was waiting for entry `index`.
+    fn answer(&mut self, index: u64, effects: &[ControlEffect]) {
+        let later = self.by_index.split_off(&(index + 1));
+        let reached = std::mem::replace(&mut self.by_index, later);
+        let answer = reached
+            .get(&index)
+            .and_then(|ticket| self.waiting.remove(ticket));
+        let (Some(answer), Some(effect)) = (answer, effects.first()) else {
+            return;
+        };
+        let done = match effect {
+            ControlEffect::Refused { why, .. } => return refuse(answer, why.to_string()),
+            ControlEffect::Added { node } if self.state.joining.contains(node) => format!(
+                "node {node} may join: start it with --initial-cluster-state existing; it gets its replicas by itself"
+            ),
+            ControlEffect::Added { node } => {
+                format!("node {node} is a member; its address is changed")
+            }
+            ControlEffect::Leaving { node } => format!(
+                "node {node} leaves: its replicas move to other nodes first; it is gone when `postroad members list` does not \
+                 show it any more"
+            ),
+            ControlEffect::Gone { node } => format!("node {node} is gone already"),
+            ControlEffect::LeadershipPauseChanged { node } => format!(
+                "node {node} hands over what it leads, and does not lead until its process starts anew, or for 10 minutes"
+            ),
+            ControlEffect::Copies { factor } => format!(
+                "every group is to have {factor} copies: they come and go one by one, see `postroad members list`"
+            ),
+            ControlEffect::Created(_)
+            | ControlEffect::AlreadyCreated(_)
+            | ControlEffect::Announced { .. }
+            | ControlEffect::Placed { .. } => String::new(),
+        };
+        let _ = answer.send(v1::ChangeMembersResponse {
+            done,
+            ..Default::default()
+        });
+    }
+}
+
+/// Handles config writes and persists the resulting rows.
+impl Control {
+    /// Responds to a config write, or returns a proposal and responds when it is applied. `leader`
+    /// is the redirect address.
+    pub fn put(&mut self, call: PutCall, leader: String) -> Option<Proposal> {
+        if !self.ready || self.leads.is_none() || self.state.cluster.is_none() {
+            redirect_put(call, leader);
+            return None;
+        }
+        let PutCall { put, answer } = call;
+        if self.state.version_in_force() < DOCUMENTS {
+            let _ = answer.send(v1::PutConfigResponse {
+                outcome: v1::PutConfigOutcome::NotYet.into(),
+                text: "some queue node was not heard of yet, or its program does not know documents: see \
+                       `postroad members list`, start or upgrade it, then write again"
+                    .to_owned(),
+                ..Default::default()
+            });
+            return None;
+        }
+        if let Err(reason) = self
+            .settings
+            .config_broadcaster
+            .read(|all| all.validate_put(&put))
+        {
+            let _ = answer.send(refused(&reason));
+            return None;
+        }
+        let proposal = self.proposal(&ControlCommand::PutConfig(put.into()));
+        self.puts.insert(proposal.ticket, answer);
+        Some(proposal)
+    }
+
+    /// Applies a Put: its rows belong to the entry at `index`.
+    fn apply_put(&mut self, index: u64, put: &Put) {
+        let done = self
+            .settings
+            .config_broadcaster
+            .write(|all| all.apply(index, put));
+        let answer = match &done {
+            Ok(accepted) => {
+                self.write_rows(&put.writer, &accepted.keys);
+                v1::PutConfigResponse {
+                    outcome: v1::PutConfigOutcome::Accepted.into(),
+                    revision: accepted.revision,
+                    ..Default::default()
+                }
+            }
+            Err(reason) => refused(reason),
+        };
+        let later = self.by_index.split_off(&(index + 1));
+        let reached = std::mem::replace(&mut self.by_index, later);
+        let Some(ticket) = reached.get(&index) else {
+            return;
+        };
+        if let Some(waits) = self.puts.remove(ticket) {
+            let _ = waits.send(answer);
+        } else if let Some(waits) = self.waiting.remove(ticket) {
+            let _ = waits.send(self.upgrade_status_response(Instant::now()));
+        }
+    }
+
+    fn write_rows(&mut self, writer: &std::sync::Arc<str>, keys: &[std::sync::Arc<str>]) {
+        let rows = &mut self.rows;
+        self.settings.config_broadcaster.read(|all| {
+            for key in keys {
+                let row = all.documents().get(key).map(config::held_to_bytes);
+                rows.set_config(ConfigRow::Document, key, row.as_deref());
+            }
+            let row = all.writers().get(writer).map(config::writer_to_bytes);
+            rows.set_config(ConfigRow::Writer, writer, row.as_deref());
+        });
+    }
+}
+
+/// The cluster as the control group's leader sees it, for people and for the operator.
+impl Control {
+    /// See `Admin.Members`.
+    fn list(&self, now: Instant) -> v1::MembersResponse {
+        let cluster = self.state.cluster;
+        let groups: Vec<v1::MemberGroup> = self
+            .state
+            .groups
+            .iter()
+            .map(|(id, placement)| self.group(*id, placement, now))
+            .collect();
+        let mut leads: BTreeMap<u64, u32> = BTreeMap::new();
+        for group in &groups {
+            *leads.entry(group.leader_node).or_default() += 1;
+        }
+        let nodes = self.state.nodes.iter();
+        let nodes = nodes.map(|(id, row)| self.node(*id, row, &leads, now));
+        let mut nodes: Vec<v1::MemberNode> = nodes.chain(expected(&self.state)).collect();
+        nodes.sort_by_key(|node| node.node);
+        let (_, steps) = self.state.map().desired();
+        let under_way = self.state.groups.iter();
+        let under_way = under_way
+            .filter(|(id, placement)| !self.controller.is_settled(**id, placement))
+            .count();
+        v1::MembersResponse {
+            not_leader: None,
+            shards: cluster.map_or(0, |cluster| cluster.shards),
+            replication_factor: cluster.map_or(0, |cluster| cluster.replication_factor),
+            nodes,
+            groups,
+            moves_left: u32::try_from(steps + under_way).unwrap_or(u32::MAX),
+            highest_node: self.state.highest_node,
+        }
+    }
+
+    fn node(
+        &self,
+        node: u64,
+        row: &NodeRow,
+        leads: &BTreeMap<u64, u32>,
+        now: Instant,
+    ) -> v1::MemberNode {
+        let silence = self.controller.silence(node, now);
+        let report = self
+            .controller
+            .last_report
+            .get(&node)
+            .map(|heard| &heard.report);
+        let state = match silence {
+            _ if self.state.leaving.contains(&node) => "Leaving",
+            _ if self.state.joining.contains(&node) => "Joining",
+            Some(silence) if silence < UNRESPONSIVE_AFTER => "Ready",
+            _ => "Silent",
+        };
+        let rest = self.state.leadership_pauses.get(&node);
+        let trouble = self.controller.errors.get(&node);
+        v1::MemberNode {
+            node,
+            peer_address: row.peer_address.to_string(),
+            client_address: row.client_address.to_string(),
+            zone: row.zone.to_string(),
+            machine: row.machine.to_string(),
+            state: state.to_owned(),
+            version: report.map_or_else(String::new, |report| report.version.clone()),
+            groups: report.map_or(0, |report| report.replicas.len() as u32),
+            leads: leads.get(&node).copied().unwrap_or(0),
+            // A joining node that has never reported is not counted as absent.
+            silent_ms: match silence {
+                None if self.state.joining.contains(&node) => 0,
+                _ => self.controller.silent_for(node, now).as_millis() as u64,
+            },
+            full: report.is_some_and(|report| report.full),
+            rests_ms: rest.map_or(0, |rest| rest.until_ms.saturating_sub(self.wall_ms)),
+            trouble: trouble.cloned().unwrap_or_default(),
+        }
+    }
+
+    fn group(&self, id: u32, placement: &Placement, now: Instant) -> v1::MemberGroup {
+        let nodes = |peers: &[u64]| {
+            peers
+                .iter()
+                .map(|peer| node_of(*peer))
+                .collect::<Vec<u64>>()
+        };
+        let mut group = v1::MemberGroup {
+            group: id,
+            placed: placement.nodes().into_iter().collect(),
+            preferred_leader: placement.leader,
+            ..Default::default()
+        };
+        let Some((leader, replica)) = self.controller.leader_of(id, now) else {
+            return group;
+        };
+        let members = replica.members.clone().unwrap_or_default();
+        group.leader_node = leader;
+        group.term = replica.term;
+        group.voters = nodes(&members.voters);
+        group.voters.sort_unstable();
+        group.learners = nodes(&members.learners);
+        group.outgoing = nodes(&members.voters_outgoing);
+        let voters = replica
+            .peers
+            .iter()
+            .filter(|peer| members.voters.contains(&peer.peer));
+        let matched = voters.map(|peer| peer.matched).min();
+        group.lag = matched.map_or(0, |matched| replica.committed.saturating_sub(matched));
+        group
+    }
+}
+
+/// Detects divergence between control group replicas by comparing digests at the same entry, as for
+/// shards.
+impl Control {
+    /// The next digest of a pass, when it is time.
+    fn compare(&self, now: Instant) -> Option<(ProposalKind, ControlCommand)> {
+        let due = self.state.version_in_force() >= DOCUMENTS && now >= self.pass.next_at;
+        let command = ControlCommand::VerifyDigest {
+            from: self.pass.from.as_slice().into(),
+            rows: DIGEST_ROWS,
+        };
+        due.then_some((ProposalKind::Digest, command))
+    }
+
+    /// Computes the digest that an entry requests and compares it. The node stops if it has
+    /// diverged.
+    fn digest(
+        &mut self,
+        index: u64,
+        (from, rows): (&[u8], u32),
+        directory: &Directory,
+        health: &Health,
+    ) {
+        let state = &self.state;
+        let config_broadcaster = &self.settings.config_broadcaster;
+        let (digest, next) = config_broadcaster.read(|all| digest(state, all, from, rows));
+        let group = queue::control::CONTROL_GROUP;
+        let judgement = directory.record_digest(group, index, directory.own(), digest);
+        health.handle_digest_comparison(group, &judgement);
+        let pause = if next.is_empty() {
+            PASS_PAUSE
+        } else {
+            DIGEST_PAUSE
+        };
+        self.pass.from = next;
+        self.pass.next_at = Instant::now() + pause;
+    }
+}
+
+/// State machine upgrades: the operator's choice, and when the control group raises its version.
+/// Shards follow it (`directory.allowed`).
+impl Control {
+    /// The entry before `CreateCluster`, which names the newest version of the creating program. A
+    /// note changes no row, and every release can read it.
+    fn creator_note(&self) -> ControlCommand {
+        ControlCommand::Note {
+            actor: WRITER.into(),
+            text: format!("created with version {}", self.settings.supported_version).into(),
+        }
+    }
+
+    /// Skips the wait if a program of this version created the cluster: there is no older one to go
+    /// back to. `CreateCluster` does not show that, because a newer program may replay it at any
+    /// time.
+    fn read_creator_note(&mut self, command: &ControlCommand) {
+        if self.state.cluster.is_none() && *command == self.creator_note() {
+            self.gate.cluster_created();
+        }
+    }
+
+    fn choice(&self) -> UpgradeChoice {
+        self.settings.config_broadcaster.read(|all| {
+            let held = all.documents().get(UPGRADE_KEY);
+            held.map_or(UpgradeChoice::Wait, |held| {
+                decode_choice(&held.document.body, self.settings.supported_version)
+            })
+        })
+    }
+
+    fn known(&self, voters: u32, now: Instant) -> KnownVersions {
+        let own = self.settings.supported_version;
+        let (all, behind) = self.controller.known_versions(&self.state, own, now);
+        KnownVersions {
+            own,
+            voters: voters.min(own),
+            all,
+            behind,
+        }
+    }
+
+    /// Decides the upgrade status. `voters` is the newest version that all of this group's voters
+    /// support.
+    fn upgrade(&mut self, voters: u32, now: Instant) -> UpgradeStatus {
+        let (known, choice) = (self.known(voters, now), self.choice());
+        self.gate
+            .evaluate(self.state.version_in_force(), &known, choice, now)
+    }
+
+    fn raise_version(
+        &mut self,
+        voters: u32,
+        now: Instant,
+    ) -> Option<(ProposalKind, ControlCommand)> {
+        self.min_voter_version = voters;
+        let UpgradeStatus::Raise(version) = self.upgrade(voters, now) else {
+            return None;
+        };
+        let command = ControlCommand::SetVersion { version };
+        (version >= command.min_version()).then_some((ProposalKind::Version, command))
+    }
+
+    /// Handles an operator's upgrade status query or choice.
+    fn handle_upgrade_command(
+        &mut self,
+        command: UpgradeCommand,
+        answer: oneshot::Sender<v1::ChangeMembersResponse>,
+        now: Instant,
+    ) -> Option<Proposal> {
+        let choice = match command {
+            UpgradeCommand::Status => {
+                let _ = answer.send(self.upgrade_status_response(now));
+                return None;
+            }
+            UpgradeCommand::Choose(choice) => choice,
+        };
+        match self.choose(choice) {
+            Ok(put) => {
+                let proposal = self.proposal(&ControlCommand::PutConfig(put.into()));
+                self.waiting.insert(proposal.ticket, answer);
+                Some(proposal)
+            }
+            Err(error) => {
+                let _ = answer.send(v1::ChangeMembersResponse {
+                    refusal: error.to_string(),
+                    ..Default::default()
+                });
+                None
+            }
+        }
+    }
+
+    /// Returns a response describing the upgrade status.
+    fn upgrade_status_response(&mut self, now: Instant) -> v1::ChangeMembersResponse {
+        v1::ChangeMembersResponse {
+            done: self.upgrade(self.min_voter_version, now).to_string(),
+            ..Default::default()
+        }
+    }
+
+    fn choose(&self, choice: UpgradeChoice) -> Result<Put, ChoiceError> {
+        let body = bytes::Bytes::from(encode_choice(choice, self.settings.supported_version));
+        let writers = |all: &queue::config::Configuration| {
+            let writer = all.writers().get(WRITER);
+            writer.map_or(0, |writer| writer.revision)
+        };
+        let document = v1::ConfigDocument {
+            key: UPGRADE_KEY.to_owned(),
+            generation: 0,
+            audience: v1::ConfigAudience::Queue.into(),
+            sha256: bytes::Bytes::copy_from_slice(&resource::document::sha256(&body)),
+            body,
+        };
+        let put = v1::PutConfigCommand {
+            writer: WRITER.to_owned(),
+            expected: self.settings.config_broadcaster.read(writers),
+            upserts: vec![document],
+            ..Default::default()
+        };
+        let put = put_from_request(put)?;
+        let judged = self
+            .settings
+            .config_broadcaster
+            .read(|all| all.validate_put(&put).map(drop));
+        judged?;
+        Ok(put)
+    }
+}
+
+/// Progress of a digest pass.
+pub struct Pass {
+    from: Vec<u8>,
+    next_at: Instant,
+}
+
+impl Pass {
+    pub fn new(now: Instant) -> Pass {
+        Pass {
+            from: Vec::new(),
+            next_at: now + FIRST_PASS,
+        }
+    }
+}
+
+fn refuse(answer: Answer, refusal: String) {
+    let _ = answer.send(v1::ChangeMembersResponse {
+        refusal,
+        ..Default::default()
+    });
+}
+
+/// Redirects a membership request to the leader.
+pub fn not_leader(call: MembersCall, leader: &str) {
+    let not_leader = Some(v1::NotLeader {
+        leader_address: leader.to_owned(),
+    });
+    match call {
+        MembersCall::List(answer) => {
+            let _ = answer.send(v1::MembersResponse {
+                not_leader,
+                ..Default::default()
+            });
+        }
+        MembersCall::Add(_, answer)
+        | MembersCall::Remove(_, answer)
+        | MembersCall::MoveLeaders(_, answer)
+        | MembersCall::SetFactor(_, answer)
+        | MembersCall::Upgrade(_, answer) => {
+            let _ = answer.send(v1::ChangeMembersResponse {
+                not_leader,
+                ..Default::default()
+            });
+        }
+    }
+}
+
+/// Checks that this release supports the group's active state machine version.
+pub fn check_version(state: &ControlState, known: u32) -> Result<(), WireError> {
+    let found = state.version_in_force();
+    match found <= known {
+        true => Ok(()),
+        false => Err(WireError::Version { found, known }),
+    }
+}
+
+/// Loads the config documents from the rows.
+///
+/// # Errors
+/// Fails if a row is corrupt.
+pub fn recover(rows: &GroupState) -> Result<Configuration, WireError> {
+    let documents = rows.config(ConfigRow::Document);
+    let documents = documents.values().map(|row| config::held_from_bytes(row));
+    let writers = rows.config(ConfigRow::Writer);
+    let writers = writers
+        .iter()
+        .map(|(name, row)| Ok((name.clone(), config::writer_from_bytes(row)?)));
+    Ok(Configuration::recovered(
+        documents.collect::<Result<Vec<_>, _>>()?,
+        writers.collect::<Result<BTreeMap<_, _>, WireError>>()?,
+    ))
+}
+
+fn refused(reason: &PutRefusal) -> v1::PutConfigResponse {
+    let mut answer = v1::PutConfigResponse {
+        text: reason.to_string(),
+        ..Default::default()
+    };
+    let outcome = match reason {
+        PutRefusal::Conflict { revision, .. } => {
+            answer.revision = *revision;
+            v1::PutConfigOutcome::Conflict
+        }
+        PutRefusal::Owned { key, owner } => {
+            (answer.key, answer.owner) = (key.to_string(), owner.to_string());
+            v1::PutConfigOutcome::Owned
+        }
+        PutRefusal::TooLarge { .. }
+        | PutRefusal::Full { .. }
+        | PutRefusal::TooManyWriters { .. } => v1::PutConfigOutcome::TooLarge,
+        PutRefusal::Invalid(_) => v1::PutConfigOutcome::Invalid,
+    };
+    answer.outcome = outcome.into();
+    answer
+}
+
+/// Redirects a config write to the leader.
+pub fn redirect_put(call: PutCall, leader_address: String) {
+    let not_leader = Some(v1::NotLeader { leader_address });
+    let _ = call.answer.send(v1::PutConfigResponse {
+        not_leader,
+        ..Default::default()
+    });
+}
+
+/// Returns the initial nodes that have not announced themselves yet. If omitted they would look
+/// removed, since other nodes may have higher IDs.
+fn expected(state: &ControlState) -> impl Iterator<Item = v1::MemberNode> {
+    let joins = |node: &u64| v1::MemberNode {
+        node: *node,
+        state: "Joining".to_owned(),
+        ..Default::default()
+    };
+    state.expected.iter().map(joins)
+}
+
+/// Returns the digest of the documents after key `from` and the next cursor, which is empty at the
+/// end. The first digest also covers the group's state, and the last covers the writers. The order
+/// is part of the format.
+fn digest(
+    state: &ControlState,
+    all: &Configuration,
+    from: &[u8],
+    rows: u32,
+) -> ([u8; 16], Vec<u8>) {
+    let mut digester = message::Digester::default();
+    let mut add = |bytes: &[u8]| {
+        digester.update(&(bytes.len() as u64).to_be_bytes());
+        digester.update(bytes);
+    };
+    if from.is_empty() {
+        add(&control::state_to_bytes(state));
+    }
+    let from = String::from_utf8_lossy(from);
+    let behind = (Bound::Excluded(&*from), Bound::Unbounded);
+    let mut rest = all.documents().range::<str, _>(behind);
+    let mut last = Vec::new();
+    for (key, held) in rest.by_ref().take(rows.clamp(1, DIGEST_ROWS_MAX) as usize) {
+        add(&config::held_to_bytes(held));
+        last = key.as_bytes().to_vec();
+    }
+    if rest.next().is_some() {
+        return (digester.finish().0, last);
+    }
+    for (name, writer) in all.writers() {
+        add(name.as_bytes());
+        add(&config::writer_to_bytes(writer));
+    }
+    (digester.finish().0, Vec::new())
+}
+
+/// The stored form of a choice. `finish` names the version that it is for, so that the next version
+/// waits again.
+fn encode_choice(choice: UpgradeChoice, known: u32) -> String {
+    match choice {
+        UpgradeChoice::Finish => format!("finish {known}"),
+        UpgradeChoice::Wait | UpgradeChoice::Hold => choice.as_str().to_owned(),
+    }
+}
+
+/// What a stored choice means to a program whose newest version is `known`. A bare `finish` is for
+/// version 4.
+fn decode_choice(body: &[u8], known: u32) -> UpgradeChoice {
+    let text = std::str::from_utf8(body).unwrap_or_default();
+    let (word, version) = text.split_once(' ').unwrap_or((text, "4"));
+    let current = version.parse::<u32>().is_ok_and(|version| version >= known);
+    match UpgradeChoice::parse(word.as_bytes()) {
+        UpgradeChoice::Finish if !current => UpgradeChoice::Wait,
+        choice => choice,
+    }
+}
+
+#[cfg(test)]
+mod list_tests {
+    use queue::control::{Cluster, ControlCommand};
+
+    use super::*;
+
+    #[test]
+    fn unannounced_initial_nodes_are_listed_as_joining() {
+        let mut state = ControlState::default();
+        let cluster = Cluster {
+            id: [7; 16],
+            shards: 16,
+            replication_factor: 3,
+        };
+        state.apply(&ControlCommand::CreateCluster {
+            cluster,
+            initial_nodes: vec![1, 2, 3],
+        });
+        for node in [1, 3] {
+            let row = NodeRow {
+                incarnation: [1; 16],
+                peer_address: "here:7101".into(),
+                client_address: "here:7100".into(),
+                zone: "".into(),
+                machine: "m".into(),
+            };
+            state.apply(&ControlCommand::AnnounceNode { node, row });
+        }
+        assert_eq!(state.highest_node, 3);
+        let listed: Vec<v1::MemberNode> = expected(&state).collect();
+        assert_eq!(listed.len(), 1);
+        assert_eq!((listed[0].node, listed[0].state.as_str()), (2, "Joining"));
+    }
+}
+
+#[cfg(test)]
+mod compare_tests {
+    use super::*;
+    use queue::config::{Audience, Document, Put};
+
+    fn declared(count: usize, body: &str) -> Configuration {
+        let mut all = Configuration::default();
+        let upserts = (0..count).map(|n| Document {
+            key: format!("Kind/a/{n:03}").as_str().into(),
+            generation: 0,
+            audience: Audience::All,
+            sha256: [0; 32],
+            body: match n {
+                7 => bytes::Bytes::copy_from_slice(body.as_bytes()),
+                _ => bytes::Bytes::new(),
+            },
+        });
+        let put = Put {
+            writer: "w".into(),
+            expected: 0,
+            upserts: upserts.collect(),
+            deletes: Vec::new(),
+            complete: false,
+            since: 0,
+            digest: [1; 32],
+        };
+        all.apply(5, &put).unwrap();
+        all
+    }
+
+    fn pass(state: &ControlState, all: &Configuration, rows: u32) -> Vec<[u8; 16]> {
+        let (mut digests, mut from) = (Vec::new(), Vec::new());
+        loop {
+            let (found, next) = digest(state, all, &from, rows);
+            digests.push(found);
+            assert!(digests.len() < 100, "the pass has no end");
+            if next.is_empty() {
+                return digests;
+            }
+            from = next;
+        }
+    }
+
+    #[test]
+    fn changed_byte_changes_exactly_one_digest() {
+        let state = ControlState::default();
+        for rows in [1, 3, 20, 1000] {
+            let (one, other) = (declared(20, "a"), declared(20, "b"));
+            let (one, other) = (pass(&state, &one, rows), pass(&state, &other, rows));
+            let differ = one.iter().zip(&other).filter(|(a, b)| a != b).count();
+            assert_eq!((one.len(), differ), (other.len(), 1), "{rows} rows at once");
+        }
+        let newer = ControlState {
+            state_machine: 3,
+            ..ControlState::default()
+        };
+        assert_ne!(
+            pass(&state, &declared(0, ""), 9),
+            pass(&newer, &declared(0, ""), 9)
+        );
+    }
+}
+
+#[cfg(test)]
+mod upgrade_tests {
+    use replica::state::{Store, StoreConfig};
+
+    use super::*;
+
+    #[test]
+    fn finish_holds_for_one_version_and_hold_for_all() {
+        let finish = encode_choice(UpgradeChoice::Finish, 5);
+        for (body, version) in [("finish", 4), (finish.as_str(), 5)] {
+            assert_eq!(
+                decode_choice(body.as_bytes(), version),
+                UpgradeChoice::Finish
+            );
+            assert_eq!(
+                decode_choice(body.as_bytes(), version + 1),
+                UpgradeChoice::Wait
+            );
+        }
+        let hold = encode_choice(UpgradeChoice::Hold, 4);
+        assert_eq!(decode_choice(hold.as_bytes(), 5), UpgradeChoice::Hold);
+    }
+
+    /// What a replica of version 4 decides after it has applied the first entries of a leader that
+    /// knew `creator`.
+    fn after_creation_by(creator: u32) -> UpgradeStatus {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path(), StoreConfig::default()).unwrap();
+        let control = |group: u32, known: u32| {
+            let settings = ControlSettings {
+                own: 1,
+                cluster: queue::control::Cluster {
+                    id: [1; 16],
+                    shards: 1,
+                    replication_factor: 1,
+                },
+                initial_nodes: vec![1],
+                seen_nodes: Default::default(),
+                tickets: Default::default(),
+                orders: tokio::sync::watch::channel(None).0,
+                config_broadcaster: Default::default(),
+                supported_version: known,
+                upgrade_after: crate::UPGRADE_AFTER,
+            };
+            Control::new(store.group(group).unwrap(), settings).unwrap()
+        };
+        let (mut first, mut next) = (control(0, creator), control(1, 4));
+        let directory = Directory::new(1, bytes::Bytes::new(), 1);
+        first.on_role_change(true, 0, 0);
+        for proposal in first.run(Instant::now(), 0, creator) {
+            let command = replica::wire::control::decode(&proposal.context, 4).unwrap();
+            next.command(&command, &directory, &Health::new());
+        }
+        assert!(next.state.cluster.is_some());
+        let known = KnownVersions {
+            own: 4,
+            voters: 4,
+            all: 4,
+            behind: Vec::new(),
+        };
+        next.gate
+            .evaluate(3, &known, UpgradeChoice::Wait, Instant::now())
+    }
+
+    #[test]
+    fn only_a_cluster_that_this_version_created_skips_the_wait() {
+        assert_eq!(after_creation_by(4), UpgradeStatus::Raise(4));
+        assert_eq!(
+            after_creation_by(3),
+            UpgradeStatus::Waits(crate::UPGRADE_AFTER)
+        );
     }
 }

@@ -97,6 +97,27 @@ impl SeenNodes {
     }
 }
 
+/// Why a peer's frame is rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum FrameRefusal {
+    #[error("this frame belongs to another cluster")]
+    OtherCluster,
+    #[error("this is node {node}, the frame is for node {to}; check the addresses")]
+    WrongAddress { node: u64, to: u64 },
+    #[error("the certificate is of node {name}, the frame of node {from}")]
+    WrongCertificate { name: String, from: u64 },
+    #[error("the frame's incarnation has not 16 octets")]
+    InvalidIncarnation,
+    #[error("node {0} took part with another data directory: replace it with a new node id")]
+    ReusedId(u64),
+}
+
+impl From<FrameRefusal> for tonic::Status {
+    fn from(refusal: FrameRefusal) -> tonic::Status {
+        tonic::Status::failed_precondition(refusal.to_string())
+    }
+}
+
 impl Handshake {
     /// Locks the data directory and reads, or makes, its identity.
     ///
@@ -277,7 +298,7 @@ impl Handshake {
         let heard = |text: String| Error::Recovered(text);
         let connector = rpc::tls::Connector::to_node(config.tls.clone(), &node.to_string());
         let call = async {
-            let endpoint = rpc::tls::endpoint(address).map_err(heard)?;
+            let endpoint = rpc::tls::endpoint(address).map_err(|error| heard(error.to_string()))?;
             let channel = endpoint
                 .connect_with_connector(connector)
                 .await
@@ -295,7 +316,7 @@ impl Handshake {
         if !wire.refusal.is_empty() {
             return Err(Error::Refused(wire.refusal));
         }
-        let introduction = from_wire(&wire).map_err(heard)?;
+        let introduction = from_wire(&wire).map_err(|error| heard(error.to_string()))?;
         self.note(&introduction, &wire);
         Ok(introduction)
     }
@@ -311,7 +332,7 @@ impl Handshake {
                     None => self.note(&asking, wire),
                 },
             },
-            Err(text) => own.refusal = text,
+            Err(error) => own.refusal = error.to_string(),
         }
         own
     }
@@ -319,24 +340,24 @@ impl Handshake {
     /// Validates the cluster, recipient and sender of a frame.
     ///
     /// # Errors
-    /// Returns a message for the sender.
-    pub fn check_frame(&self, name: &str, frame: &v1::PeerFrame) -> Result<(), String> {
+    /// Returns the reason, for the sender.
+    pub fn check_frame(&self, name: &str, frame: &v1::PeerFrame) -> Result<(), FrameRefusal> {
         let inner = self.lock();
         let own = &inner.identity;
         if frame.cluster_id != own.cluster.0[..] {
-            return Err("this frame belongs to another cluster".to_owned());
+            return Err(FrameRefusal::OtherCluster);
         }
         if frame.to_node != own.node {
-            return Err(format!(
-                "this is node {}, the frame is for node {}; check the addresses",
-                own.node, frame.to_node
-            ));
+            return Err(FrameRefusal::WrongAddress {
+                node: own.node,
+                to: frame.to_node,
+            });
         }
         if frame.from_node.to_string() != name {
-            return Err(format!(
-                "the certificate is of node {name}, the frame of node {}",
-                frame.from_node
-            ));
+            return Err(FrameRefusal::WrongCertificate {
+                name: name.to_owned(),
+                from: frame.from_node,
+            });
         }
         let Ok(incarnation) = frame
             .from_incarnation
@@ -344,14 +365,11 @@ impl Handshake {
             .try_into()
             .map(u128::from_be_bytes)
         else {
-            return Err("the frame's incarnation has not 16 octets".to_owned());
+            return Err(FrameRefusal::InvalidIncarnation);
         };
         match own.contact(frame.from_node, incarnation) {
             Contact::Known => Ok(()),
-            Contact::First | Contact::Foreign => Err(format!(
-                "node {} took part with another data directory: replace it with a new node id",
-                frame.from_node
-            )),
+            Contact::First | Contact::Foreign => Err(FrameRefusal::ReusedId(frame.from_node)),
         }
     }
 
@@ -442,12 +460,21 @@ fn canonical(initial: &BTreeMap<u64, String>) -> String {
     each.join(",")
 }
 
-fn from_wire(wire: &v1::Introduction) -> Result<Introduction, String> {
-    let sixteen = |what: &str, bytes: &Bytes| -> Result<[u8; 16], String> {
+/// A malformed introduction.
+#[derive(Debug, thiserror::Error)]
+enum InvalidIntroduction {
+    #[error("the {0} of an introduction has not 16 octets")]
+    IdLength(&'static str),
+    #[error("an introduction without a state")]
+    NoState,
+}
+
+fn from_wire(wire: &v1::Introduction) -> Result<Introduction, InvalidIntroduction> {
+    let sixteen = |what: &'static str, bytes: &Bytes| -> Result<[u8; 16], InvalidIntroduction> {
         bytes
             .as_ref()
             .try_into()
-            .map_err(|_| format!("the {what} of an introduction has not 16 octets"))
+            .map_err(|_| InvalidIntroduction::IdLength(what))
     };
     let mut known = BTreeMap::new();
     for k in &wire.known {
@@ -464,7 +491,7 @@ fn from_wire(wire: &v1::Introduction) -> Result<Introduction, String> {
             v1::StoreState::Member => StoreState::Member,
             v1::StoreState::Starting => StoreState::Starting,
             v1::StoreState::Joining => StoreState::Joining,
-            v1::StoreState::Unspecified => return Err("an introduction without a state".to_owned()),
+            v1::StoreState::Unspecified => return Err(InvalidIntroduction::NoState),
         },
         known,
         shards: wire.shards,

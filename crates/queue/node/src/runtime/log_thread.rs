@@ -159,8 +159,8 @@ impl LogThread {
                     let again = now + NO_SPACE_PAUSE;
                     blocked = Some(Blocked { since, again });
                 }
-                Err(reason) => {
-                    self.to.raft.send(RaftEvent::Failed(reason));
+                Err(error) => {
+                    self.report_if_fatal(&error);
                     return;
                 }
             }
@@ -228,7 +228,7 @@ impl LogThread {
 
     /// Writes the queued tasks. Returns `Ok(false)` if space ran out, leaving the unwritten tasks
     /// in order at the front.
-    fn write(&mut self, waiting: &mut VecDeque<WriteTask>) -> Result<bool, String> {
+    fn write(&mut self, waiting: &mut VecDeque<WriteTask>) -> Result<bool, WriteError> {
         while !waiting.is_empty() {
             let mut bytes = 0;
             let mut batch = Vec::new();
@@ -277,7 +277,7 @@ impl LogThread {
 
     /// Writes a durability marker and the STATE records that released segments are waiting for.
     /// These free a full disk, so they are written even while mail is blocked.
-    fn mark(&mut self) -> Result<bool, String> {
+    fn mark(&mut self) -> Result<bool, WriteError> {
         let marked = self.writer.mark_if_idle();
         marked.map(|()| true).or_else(|e| self.failed(e))
     }
@@ -291,8 +291,11 @@ impl LogThread {
         self.to.raft.send(RaftEvent::Stop);
     }
 
-    fn failed(&self, error: WriteError) -> Result<bool, String> {
-        fatal(&error).map_or(Ok(false), Err)
+    fn failed(&self, error: WriteError) -> Result<bool, WriteError> {
+        match error {
+            WriteError::NoSpace { .. } => Ok(false),
+            WriteError::Fatal(_) => Err(error),
+        }
     }
 
     /// Reads entries back for a follower that lags behind the cache.
@@ -317,7 +320,7 @@ impl LogThread {
                         tracing::error!(
                             group,
                             index = entry.index,
-                            error,
+                            error = error.to_string(),
                             "cannot read an entry for a follower"
                         );
                         break;
@@ -428,7 +431,9 @@ impl LogThread {
 
     /// Writes the remaining tasks before a clean shutdown.
     fn finish(mut self, mut waiting: VecDeque<WriteTask>) {
-        if let Err(reason) = self.write(&mut waiting) {
+        if let Err(error) = self.write(&mut waiting)
+            && let Some(reason) = fatal(&error)
+        {
             tracing::error!(reason, "the last write failed");
         }
         let _ = self.writer.mark_if_idle();

@@ -10,6 +10,7 @@ mod proof;
 mod repair;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -24,7 +25,7 @@ use tonic::transport::Channel;
 
 use super::{Handshake, Helpers};
 use crate::config::Config;
-use crate::peer;
+use crate::peer::{self, PeerError};
 use leader::BodyPiece;
 use replica::collect::{BodyReadError, edge_digest};
 use replica::node::FetchEntry;
@@ -48,6 +49,64 @@ const FIRST_PIN: u64 = 1 << 62;
 #[derive(Clone)]
 pub struct BodyRepairer {
     inner: Arc<Inner>,
+}
+
+/// A locally unreadable entry could not be replaced by a copy from another replica.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    /// The segment was recycled, which is not corruption.
+    #[error("{}", ReadError::Recycled { segment: *segment })]
+    Recycled { segment: u64 },
+    /// `local` describes the read error on this node.
+    #[error("{local}; {remote}")]
+    Unavailable { local: String, remote: NoCopy },
+    #[error("the reference reaches beyond the entry's data")]
+    OutOfRange,
+}
+
+impl FetchError {
+    fn unavailable(local: &ReadError, remote: NoCopy) -> FetchError {
+        let local = local.to_string();
+        FetchError::Unavailable { local, remote }
+    }
+}
+
+/// No other replica supplied an entry. Holds the failure of each node that was tried.
+#[derive(Debug)]
+pub struct NoCopy(Vec<(u64, CopyError)>);
+
+impl fmt::Display for NoCopy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.0.is_empty() {
+            return f.write_str("there is no other replica to fetch it from");
+        }
+        let describe = |(node, error): &(u64, CopyError)| format!("node {node}: {error}");
+        let failures: Vec<String> = self.0.iter().map(describe).collect();
+        write!(f, "no other replica gives it ({})", failures.join("; "))
+    }
+}
+
+impl std::error::Error for NoCopy {}
+
+/// Why one replica's copy of an entry is unavailable or unusable.
+#[derive(Debug, thiserror::Error)]
+enum CopyError {
+    #[error(transparent)]
+    Peer(#[from] PeerError),
+    #[error("no answer")]
+    Timeout,
+    #[error("does not have it")]
+    NotFound,
+    #[error("its answer is damaged")]
+    DamagedInTransit,
+    #[error("its entry is another one")]
+    OtherEntry,
+    /// The body does not match the digest in its own entry.
+    #[error("its body is not the one that the edge took")]
+    EntryDigestMismatch,
+    /// An earlier attempt found that the body does not match the digest in the message row.
+    #[error("has other octets than the edge took")]
+    RowDigestMismatch,
 }
 
 struct Inner {
@@ -132,22 +191,23 @@ impl BodyRepairer {
     /// Reports a body as corrupt and fetches the requested piece from another replica.
     ///
     /// # Errors
-    /// Returns a message if the segment was recycled, which is not corruption, or if no replica has
-    /// the body.
+    /// Fails if the segment was recycled or no replica has the body.
     pub async fn fetch_piece(
         &self,
         group: u32,
         piece: &BodyPiece,
         unread: &BodyReadError,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, FetchError> {
         let BodyReadError { location, error } = unread;
-        if matches!(error, ReadError::Recycled { .. }) {
-            return Err(error.to_string());
+        if let ReadError::Recycled { segment } = *error {
+            return Err(FetchError::Recycled { segment });
         }
         // Use the last location tried, since the garbage collector may have moved the body.
         self.report(group, piece.index, *location);
         let fetched = self.fetch(group, piece.index, *location, None).await;
-        let data = fetched.map_err(|reason| format!("{error}; {reason}"))?.data;
+        let data = fetched
+            .map_err(|remote| FetchError::unavailable(error, remote))?
+            .data;
         let range = usize::try_from(piece.offset)
             .ok()
             .zip(usize::try_from(piece.length).ok())
@@ -155,7 +215,7 @@ impl BodyRepairer {
             .filter(|range| range.end <= data.len());
         range
             .map(|range| data.slice(range))
-            .ok_or_else(|| "the reference reaches beyond the entry's data".to_owned())
+            .ok_or(FetchError::OutOfRange)
     }
 
     /// Blocking version of [`BodyRepairer::fetch_piece`].
@@ -167,7 +227,7 @@ impl BodyRepairer {
         group: u32,
         piece: &BodyPiece,
         unread: &BodyReadError,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, FetchError> {
         let tokio = &self.inner.tokio;
         tokio.block_on(self.fetch_piece(group, piece, unread))
     }
@@ -182,14 +242,14 @@ impl BodyRepairer {
         group: u32,
         entry: &FetchEntry,
         error: &ReadError,
-    ) -> Result<(Bytes, Bytes), String> {
-        if matches!(error, ReadError::Recycled { .. }) {
-            return Err(error.to_string());
+    ) -> Result<(Bytes, Bytes), FetchError> {
+        if let ReadError::Recycled { segment } = *error {
+            return Err(FetchError::Recycled { segment });
         }
         self.report(group, entry.index, entry.location);
         let whole = self.fetch(group, entry.index, entry.location, Some(entry.term));
         let fetched = self.inner.tokio.block_on(whole);
-        let fetched = fetched.map_err(|reason| format!("{error}; {reason}"))?;
+        let fetched = fetched.map_err(|remote| FetchError::unavailable(error, remote))?;
         Ok((fetched.context, fetched.data))
     }
 
@@ -197,18 +257,18 @@ impl BodyRepairer {
     /// error means corruption. Blocks, so call it on a dedicated thread.
     ///
     /// # Errors
-    /// Returns a message if no replica has the body.
+    /// Fails if no replica has the body.
     pub fn fetch_body_blocking(
         &self,
         group: u32,
         index: u64,
         location: Location,
         error: &ReadError,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, FetchError> {
         self.report(group, index, location);
         let whole = self.fetch(group, index, location, None);
         let fetched = self.inner.tokio.block_on(whole);
-        let fetched = fetched.map_err(|reason| format!("{error}; {reason}"))?;
+        let fetched = fetched.map_err(|remote| FetchError::unavailable(error, remote))?;
         Ok(fetched.data)
     }
 
@@ -220,7 +280,7 @@ impl BodyRepairer {
         index: u64,
         location: Location,
         whole: Option<u64>,
-    ) -> Result<Fetched, String> {
+    ) -> Result<Fetched, NoCopy> {
         self.fetch_excluding(&BTreeSet::new(), group, index, location, whole)
             .await
     }
@@ -233,18 +293,19 @@ impl BodyRepairer {
         index: u64,
         location: Location,
         whole: Option<u64>,
-    ) -> Result<Fetched, String> {
+    ) -> Result<Fetched, NoCopy> {
         let _permit = self.inner.fetch_permits.acquire().await;
         let mut failures = Vec::new();
         for (node, address) in self.others() {
             if refused.contains(&node) {
-                failures.push(format!("node {node}: has other octets than the edge took"));
+                failures.push((node, CopyError::RowDigestMismatch));
                 continue;
             }
             let asked = self.request_entry(node, &address, group, index, whole.is_some());
             let answer = match tokio::time::timeout(FETCH_TIMEOUT, asked).await {
-                Err(_) => Err("no answer".to_owned()),
-                Ok(answer) => answer.and_then(|it| validate_response(group, it, location, whole)),
+                Err(_) => Err(CopyError::Timeout),
+                Ok(Err(error)) => Err(error.into()),
+                Ok(Ok(answer)) => validate_response(group, answer, location, whole),
             };
             match answer {
                 Ok((context, data)) => {
@@ -255,16 +316,10 @@ impl BodyRepairer {
                         data,
                     });
                 }
-                Err(reason) => failures.push(format!("node {node}: {reason}")),
+                Err(reason) => failures.push((node, reason)),
             }
         }
-        match failures.is_empty() {
-            true => Err("there is no other replica to fetch it from".to_owned()),
-            false => Err(format!(
-                "no other replica gives it ({})",
-                failures.join("; ")
-            )),
-        }
+        Err(NoCopy(failures))
     }
 
     fn others(&self) -> Vec<(u64, String)> {
@@ -283,7 +338,7 @@ impl BodyRepairer {
         group: u32,
         index: u64,
         whole: bool,
-    ) -> Result<v1::FetchEntryResponse, String> {
+    ) -> Result<v1::FetchEntryResponse, PeerError> {
         let own = &self.inner.own;
         let request = v1::FetchEntryRequest {
             cluster_id: own.cluster_id.clone(),
@@ -296,14 +351,11 @@ impl BodyRepairer {
         };
         let mut client = PeerClient::new(self.channel(node, address)?)
             .max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
-        let answer = client.fetch_entry(request).await;
-        answer
-            .map(tonic::Response::into_inner)
-            .map_err(|status| status.message().to_owned())
+        Ok(client.fetch_entry(request).await?.into_inner())
     }
 
     /// Connects at the first request, and again by itself.
-    fn channel(&self, node: u64, address: &str) -> Result<Channel, String> {
+    fn channel(&self, node: u64, address: &str) -> Result<Channel, PeerError> {
         let key = (node, address.to_owned());
         let mut channels = self.inner.channels.lock();
         if let Some(channel) = channels.get(&key) {
@@ -311,7 +363,7 @@ impl BodyRepairer {
         }
         let connector =
             rpc::tls::Connector::to_node(self.inner.config.tls.clone(), &node.to_string());
-        let channel = rpc::tls::endpoint(address)?.connect_with_connector_lazy(connector);
+        let channel = peer::endpoint(address)?.connect_with_connector_lazy(connector);
         channels.retain(|(other, _), _| *other != node);
         channels.insert(key, channel.clone());
         Ok(channel)
@@ -328,23 +380,23 @@ fn validate_response(
     answer: v1::FetchEntryResponse,
     location: Location,
     whole: Option<u64>,
-) -> Result<(Bytes, Bytes), String> {
+) -> Result<(Bytes, Bytes), CopyError> {
     if !answer.found {
-        return Err("does not have it".to_owned());
+        return Err(CopyError::NotFound);
     }
     if digest(&answer.context, &answer.data) != answer.digest {
-        return Err("its answer is damaged".to_owned());
+        return Err(CopyError::DamagedInTransit);
     }
     let same_data = answer.data.len() == location.data_len as usize;
     let same_whole = whole.is_none_or(|term| {
         answer.term == term && answer.context.len() == location.context_len as usize
     });
     if !(same_data && same_whole) {
-        return Err("its entry is another one".to_owned());
+        return Err(CopyError::OtherEntry);
     }
     let edge = edge_digest(group, &answer.context);
     if edge.is_some_and(|edge| !edge.matches(&answer.data)) {
-        return Err("its body is not the one that the edge took".to_owned());
+        return Err(CopyError::EntryDigestMismatch);
     }
     Ok((answer.context, answer.data))
 }

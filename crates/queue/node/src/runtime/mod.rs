@@ -30,7 +30,7 @@ use tokio::sync::watch;
 pub use handshake::{Handshake, SeenNodes};
 pub use health::Health;
 pub use helpers::{Helper, Helpers};
-pub use mend::{BodyRepairer, FETCHES_AT_ONCE, digest};
+pub use mend::{BodyRepairer, FETCHES_AT_ONCE, FetchError, digest};
 pub use questions::read_piece;
 pub use snapshots::Snapshots;
 pub use state::track_body_locations;

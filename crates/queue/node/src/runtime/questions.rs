@@ -16,7 +16,7 @@ use replica::collect::{BodyReadError, BodyReader};
 use replica::wire::log::{message_id, to_item_ref};
 
 use crate::event::{ShardRequest, StateEvent};
-use crate::runtime::BodyRepairer;
+use crate::runtime::{BodyRepairer, FetchError};
 pub use limited::LeaderView;
 
 /// Default number of items or destinations per response.
@@ -349,7 +349,7 @@ fn read_all(
     mender: &BodyRepairer,
     group: u32,
     pieces: &[BodyPiece],
-) -> Result<Bytes, String> {
+) -> Result<Bytes, FetchError> {
     let mut all = BytesMut::new();
     for piece in pieces {
         let read = read_piece(reader, group, piece)
@@ -377,7 +377,7 @@ pub fn read_headers(
         let header = read_all(reader, mender, group, &pieces).unwrap_or_else(|error| {
             tracing::warn!(
                 group,
-                error,
+                error = error.to_string(),
                 "a report goes without the header of its message"
             );
             Bytes::new()

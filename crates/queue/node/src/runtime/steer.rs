@@ -21,6 +21,7 @@ use super::control::Orders;
 use crate::config::Config;
 use crate::event::{Mailboxes, RaftEvent, StateEvent};
 use crate::peer::Peers;
+use crate::peer::{self, PeerError};
 
 /// Interval between rounds. Nodes learn of a change within this time. A round costs a few kilobytes
 /// per node.
@@ -48,7 +49,7 @@ impl SteerHandler {
     pub async fn handle(&self, name: &str, request: &v1::SteerRequest) -> v1::SteerReport {
         let mut report = self.handshake.report();
         if let Err(refusal) = self.handshake.apply_steer_request(name, request) {
-            report.refusal = refusal;
+            report.refusal = refusal.to_string();
             return report;
         }
         let of = |f: fn(&v1::AnnounceNodeCommand) -> String| -> BTreeMap<u64, String> {
@@ -148,20 +149,34 @@ pub async fn steer(
     }
 }
 
-fn connect(config: &Config, node: u64, address: &str) -> Result<Channel, String> {
+/// The control group's leader could not get a node's report.
+#[derive(Debug, thiserror::Error)]
+pub enum SteerError {
+    /// No connection can be made.
+    #[error(transparent)]
+    Peer(#[from] PeerError),
+    /// The call failed.
+    #[error("{}", rpc::client::describe_status(.0))]
+    Status(Box<tonic::Status>),
+    /// The node did not respond in time.
+    #[error("no answer within {} s", RESPONSE_TIMEOUT.as_secs())]
+    Timeout,
+}
+
+fn connect(config: &Config, node: u64, address: &str) -> Result<Channel, SteerError> {
     let connector = rpc::tls::Connector::to_node(config.tls.clone(), &node.to_string());
-    Ok(rpc::tls::endpoint(address)?.connect_with_connector_lazy(connector))
+    Ok(peer::endpoint(address)?.connect_with_connector_lazy(connector))
 }
 
 async fn send_request(
     channel: Channel,
     request: v1::SteerRequest,
-) -> Result<v1::SteerReport, String> {
+) -> Result<v1::SteerReport, SteerError> {
     let mut client = PeerClient::new(channel);
     match tokio::time::timeout(RESPONSE_TIMEOUT, client.steer(request)).await {
         Ok(Ok(report)) => Ok(report.into_inner()),
-        Ok(Err(status)) => Err(rpc::client::describe_status(&status)),
-        Err(_) => Err(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs())),
+        Ok(Err(status)) => Err(SteerError::Status(Box::new(status))),
+        Err(_) => Err(SteerError::Timeout),
     }
 }
 
@@ -169,7 +184,7 @@ fn forward_report(
     handler: &SteerHandler,
     node: u64,
     sent_at: Instant,
-    report: Result<v1::SteerReport, String>,
+    report: Result<v1::SteerReport, SteerError>,
 ) {
     let mut replicas = report.iter().flat_map(|report| &report.replicas);
     if let Some(control) = replicas.find(|replica| replica.group == CONTROL_GROUP) {

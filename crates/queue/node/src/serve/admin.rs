@@ -4,6 +4,7 @@
 use futures::StreamExt;
 use leader::UpgradeChoice;
 use proto::v1;
+use queue::control::shard_group;
 use rpc::grpc::admin_server::Admin;
 use rpc::grpc::queue_server::Queue;
 use rpc::identity::tenant_scope;
@@ -236,7 +237,8 @@ impl Admin for Services {
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
         require(&request, Permission::Admin)?;
         let request = request.into_inner();
-        rpc::tls::endpoint(&request.peer_address).map_err(Status::invalid_argument)?;
+        rpc::tls::endpoint(&request.peer_address)
+            .map_err(|error| Status::invalid_argument(error.to_string()))?;
         self.members_call(|to| MembersCall::Add(request, to)).await
     }
 
@@ -289,7 +291,7 @@ impl Services {
     /// Reads a range of a body. The caller must have authorized the request.
     async fn read_range(&self, mut request: v1::FetchRequest) -> Result<v1::FetchResponse, Status> {
         request.length = request.length.min(FETCH_BYTES_MAX);
-        let group = request.shard + 1;
+        let group = shard_group(request.shard);
         let pieces = match self
             .query(|to| ShardRequest::Locate(request.clone(), to))
             .await?
@@ -304,7 +306,10 @@ impl Services {
         };
         // The data is empty if the message has left the queue or the range is past the end of its
         // body.
-        let data = self.read(group, pieces).await.map_err(Status::data_loss)?;
+        let data = self
+            .read(group, pieces)
+            .await
+            .map_err(|error| Status::data_loss(error.to_string()))?;
         Ok(v1::FetchResponse {
             data,
             not_leader: None,

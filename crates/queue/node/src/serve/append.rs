@@ -61,7 +61,11 @@ impl Services {
                         kind: what,
                         reply,
                     }),
-                    Err(text) => reply.send_with(v1::AppendOutcome::Invalid, String::new(), text),
+                    Err(error) => reply.send_with(
+                        v1::AppendOutcome::Invalid,
+                        String::new(),
+                        error.to_string(),
+                    ),
                 }
             }
             self.forward_appends(&mut calls);

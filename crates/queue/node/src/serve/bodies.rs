@@ -2,14 +2,33 @@
 
 use bytes::Bytes;
 use leader::{BodyPiece, Outgoing};
+use queue::control::shard_group;
 use replica::collect::BodyReadError;
 
 use super::Services;
+use crate::runtime::FetchError;
 
 /// Maximum body bytes read per blocking task, unless a single body is larger. Batching helps
 /// because the task costs more than reading a small cached body, but the first body must wait for
 /// the last.
 const READ_BYTES_MAX: u64 = 1 << 20;
+
+/// Why a body cannot be served.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BodyError {
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Fetch(#[from] FetchError),
+    #[error("it was not read")]
+    NotRead,
+    #[error("the handout has no message")]
+    NoMessage,
+    #[error("the log has {read} of its {size} octets")]
+    WrongSize { read: usize, size: u64 },
+    #[error("it does not have the digest that it was accepted with")]
+    DigestMismatch,
+}
 
 /// The result of reading each piece of one body from the local disk.
 pub(super) type ReadPieces = Vec<Result<Bytes, BodyReadError>>;
@@ -25,14 +44,18 @@ pub(super) fn next_reads(events: &[Outgoing]) -> Vec<(u32, Vec<BodyPiece>)> {
         if bytes > READ_BYTES_MAX && !reads.is_empty() {
             break;
         }
-        reads.push((event.shard + 1, pieces.clone()));
+        reads.push((shard_group(event.shard), pieces.clone()));
     }
     reads
 }
 
 impl Services {
     /// Reads one body.
-    pub(super) async fn read(&self, group: u32, pieces: Vec<BodyPiece>) -> Result<Bytes, String> {
+    pub(super) async fn read(
+        &self,
+        group: u32,
+        pieces: Vec<BodyPiece>,
+    ) -> Result<Bytes, BodyError> {
         let mut read = self.read_pieces(vec![(group, pieces.clone())]).await?;
         self.assemble_body(group, &pieces, read.remove(0)).await
     }
@@ -41,14 +64,14 @@ impl Services {
     pub(super) async fn read_pieces(
         &self,
         bodies: Vec<(u32, Vec<BodyPiece>)>,
-    ) -> Result<Vec<ReadPieces>, String> {
+    ) -> Result<Vec<ReadPieces>, BodyError> {
         let reader = self.bodies.clone();
         let body = move |(group, pieces): (u32, Vec<BodyPiece>)| -> ReadPieces {
             let read = |piece| crate::runtime::read_piece(&reader, group, piece);
             pieces.iter().map(read).collect()
         };
         let read = tokio::task::spawn_blocking(move || bodies.into_iter().map(body).collect());
-        read.await.map_err(|e| e.to_string())
+        Ok(read.await?)
     }
 
     /// Assembles a body, fetching unreadable pieces from another replica.
@@ -57,7 +80,7 @@ impl Services {
         group: u32,
         pieces: &[BodyPiece],
         read: ReadPieces,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, BodyError> {
         let mut whole = Vec::with_capacity(read.len());
         for (piece, read) in pieces.iter().zip(read) {
             whole.push(match read {

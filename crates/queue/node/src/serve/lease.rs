@@ -11,11 +11,12 @@ use prost::Message as _;
 use proto::v1;
 use proto::v1::lease_event::What;
 use proto::v1::lease_request;
+use queue::control::shard_group;
 use rpc::client::FrameStream;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
-use super::bodies::{ReadPieces, next_reads};
+use super::bodies::{BodyError, ReadPieces, next_reads};
 use super::{FRAMES_AHEAD, ResponseStream, Services};
 use crate::event::{LeaseCall, StateEvent};
 
@@ -144,7 +145,7 @@ impl Services {
     async fn with_body(
         &self,
         outgoing: Outgoing,
-        read: &mut VecDeque<Result<ReadPieces, String>>,
+        read: &mut VecDeque<Result<ReadPieces, BodyError>>,
     ) -> Option<v1::LeaseEvent> {
         let (mut event, pieces, id) = match outgoing {
             Outgoing::Event(event) => return Some(*event),
@@ -154,8 +155,11 @@ impl Services {
         let Some(What::Handout(handout)) = &mut event.what else {
             return Some(*event);
         };
-        let read = match read.unwrap_or_else(|| Err("it was not read".to_owned())) {
-            Ok(read) => self.assemble_body(event.shard + 1, &pieces, read).await,
+        let read = match read.unwrap_or(Err(BodyError::NotRead)) {
+            Ok(read) => {
+                self.assemble_body(shard_group(event.shard), &pieces, read)
+                    .await
+            }
             Err(reason) => Err(reason),
         };
         match read.and_then(|body| verify_body(handout, body)) {
@@ -163,7 +167,8 @@ impl Services {
                 handout.body = body;
                 Some(*event)
             }
-            Err(reason) => {
+            Err(error) => {
+                let reason = error.to_string();
                 let item = handout.item.as_ref().and_then(leader::item_id)?;
                 tracing::warn!(message = %item.message, number = item.number, shard = event.shard, again = id.is_retry, reason,
                     "a body cannot be read for its handout");
@@ -183,17 +188,17 @@ impl Services {
 }
 
 /// Verifies a body's size and digest against the handout.
-fn verify_body(handout: &v1::Handout, body: bytes::Bytes) -> Result<bytes::Bytes, String> {
+fn verify_body(handout: &v1::Handout, body: bytes::Bytes) -> Result<bytes::Bytes, BodyError> {
     let Some(message) = &handout.message else {
-        return Err("the handout has no message".to_owned());
+        return Err(BodyError::NoMessage);
     };
     if body.len() as u64 != message.size {
         let (read, size) = (body.len(), message.size);
-        return Err(format!("the log has {read} of its {size} octets"));
+        return Err(BodyError::WrongSize { read, size });
     }
     if !proto::body_digest(message).is_some_and(|wanted| wanted.matches(&body)) {
         metrics::counter!("postroad_bodies_damaged_total").increment(1);
-        return Err("it does not have the digest that it was accepted with".to_owned());
+        return Err(BodyError::DigestMismatch);
     }
     Ok(body)
 }

@@ -84,16 +84,17 @@ impl Peer for PeerServices {
                 "the first chunk must name the sender",
             ));
         };
-        self.handshake
-            .check_frame(&identity.name, &frame)
-            .map_err(Status::failed_precondition)?;
+        self.handshake.check_frame(&identity.name, &frame)?;
         if let Some(reason) = running.health.stopped() {
             return Err(Status::unavailable(format!(
                 "this replica node has stopped: {reason}"
             )));
         }
         let staged = running.snapshots.receive(frame, chunks).await;
-        let refusal = staged.err().unwrap_or_default();
+        let refusal = staged
+            .err()
+            .map(|error| error.to_string())
+            .unwrap_or_default();
         if !refusal.is_empty() {
             tracing::warn!(from = identity.name, refusal, "a snapshot is refused");
         }
@@ -129,7 +130,7 @@ impl Peer for PeerServices {
             None => {
                 let mut report = self.handshake.report();
                 if let Err(refusal) = self.handshake.apply_steer_request(&identity.name, &request) {
-                    report.refusal = refusal;
+                    report.refusal = refusal.to_string();
                 }
                 report
             }
@@ -155,9 +156,7 @@ impl Peer for PeerServices {
             from_incarnation: request.from_incarnation,
             ..v1::PeerFrame::default()
         };
-        self.handshake
-            .check_frame(&identity.name, &frame)
-            .map_err(Status::failed_precondition)?;
+        self.handshake.check_frame(&identity.name, &frame)?;
         if let Some(reason) = running.health.stopped() {
             return Err(Status::unavailable(format!(
                 "this replica node has stopped: {reason}"
@@ -228,9 +227,7 @@ impl PeerServices {
         name: &str,
         frame: v1::PeerFrame,
     ) -> Result<(), Status> {
-        self.handshake
-            .check_frame(name, &frame)
-            .map_err(Status::failed_precondition)?;
+        self.handshake.check_frame(name, &frame)?;
         if let Some(reason) = running.health.stopped() {
             return Err(Status::unavailable(format!(
                 "this replica node has stopped: {reason}"

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use proto::limits::RECORD_KEY_MAX;
 use proto::v1;
+use queue::control::shard_group;
 use replica::state::RecordPage;
 use replica::wire::log::batch_from_request;
 use rpc::client::RECORD_GETS_MAX;
@@ -152,12 +153,12 @@ impl Services {
         let _ = self
             .mailboxes
             .state
-            .send(StateEvent::Records(shard + 1, call(to)));
+            .send(StateEvent::Records(shard_group(shard), call(to)));
         answer.await.ok()
     }
 
     pub(super) fn records_leader(&self, shard: u32) -> Option<v1::NotLeader> {
-        let leader_address = self.directory.leader_address(shard + 1);
+        let leader_address = self.directory.leader_address(shard_group(shard));
         Some(v1::NotLeader { leader_address })
     }
 

@@ -8,15 +8,56 @@ use bytes::Bytes;
 use proto::v1;
 use queue::control::NodeRow;
 use replica::wire::control::{node_from_wire, node_to_wire};
+use replica::wire::log::WireError;
 use tokio::sync::watch;
 use wal::RealDisk;
 
 use super::{Handshake, INTRODUCTION_INTERVAL, MembershipUpdate};
 use crate::config::{Config, Error};
-use crate::identity::{Introduction, Roster, StoreState};
+use crate::identity::{DirError, Introduction, Roster, StoreState};
 
 /// Interval between log messages while waiting to be added.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Why a node rejects a request from the control group's leader.
+#[derive(Debug, thiserror::Error)]
+pub enum SteerRefusal {
+    #[error(transparent)]
+    InvalidNode(#[from] WireError),
+    #[error("the incarnation of the sender has not 16 octets")]
+    InvalidIncarnation,
+    #[error("node {0} belongs to another cluster")]
+    OtherCluster(u64),
+    #[error("node {node} answers at the address of node {to}")]
+    WrongAddress { node: u64, to: u64 },
+    #[error("the certificate is of node {name}, the request of node {from}")]
+    WrongCertificate { name: String, from: u64 },
+    #[error("node {0} waits for the other first nodes")]
+    Bootstrapping(u64),
+    #[error("node {0} took part with another data directory")]
+    SenderReusedId(u64),
+    #[error("another node leads the control group by now")]
+    StaleTerm,
+    #[error("node {0} was not added yet")]
+    NotAdded(u64),
+    #[error(
+        "node {node} was removed from the cluster and its id is never used again; others hold what \
+         it held, so its data can be deleted. To take part again: an empty data directory and a \
+         --node-id above {highest}"
+    )]
+    Removed { node: u64, highest: u64 },
+    #[error(
+        "this node has --shards {own}, the cluster has {cluster}; start it with the cluster's number"
+    )]
+    Shards { own: u32, cluster: u32 },
+    #[error(
+        "node {node} already took part with another data directory; replace it with a new id above \
+         {highest}: postroad members add, then postroad members remove {node}"
+    )]
+    ReusedId { node: u64, highest: u64 },
+    #[error(transparent)]
+    Save(#[from] DirError),
+}
 
 impl Handshake {
     /// Watches the cluster's node list.
@@ -82,28 +123,34 @@ impl Handshake {
         let gone = !roster.nodes.is_empty()
             && !roster.nodes.contains_key(&asking.node)
             && asking.node <= roster.highest;
-        gone.then(|| removed(asking.node, roster.highest))
+        let (node, highest) = (asking.node, roster.highest);
+        gone.then(|| SteerRefusal::Removed { node, highest }.to_string())
     }
 
     /// Durably applies the node list from the control group's leader.
     ///
     /// # Errors
     /// Returns the reason for rejecting the request, for the leader.
-    pub fn apply_steer_request(&self, name: &str, wire: &v1::SteerRequest) -> Result<(), String> {
+    pub fn apply_steer_request(
+        &self,
+        name: &str,
+        wire: &v1::SteerRequest,
+    ) -> Result<(), SteerRefusal> {
         let roster = roster(wire)?;
         let mut inner = self.lock();
         inner.may_steer(name, wire)?;
         let own = &inner.identity;
         if own.state == StoreState::Joining && !roster.nodes.contains_key(&own.node) {
-            return Err(format!("node {} was not added yet", own.node));
+            return Err(SteerRefusal::NotAdded(own.node));
         }
-        if let Some(text) = exclusion_reason(own, wire, &roster) {
+        if let Some(refusal) = exclusion_reason(own, wire, &roster) {
+            let text = refusal.to_string();
             self.news.send_if_modified(|watch_membership| {
                 let new = watch_membership.refused != text;
                 watch_membership.refused.clone_from(&text);
                 new
             });
-            return Err(text);
+            return Err(refusal);
         }
         let mut identity = own.clone();
         for (id, row) in &roster.nodes {
@@ -114,7 +161,7 @@ impl Handshake {
         }
         let dir = &self.settings.dir;
         if identity != *own {
-            identity.save(&RealDisk, dir).map_err(|e| e.to_string())?;
+            identity.save(&RealDisk, dir)?;
         }
         let changed = self.news.borrow().roster != roster;
         if changed && let Err(error) = roster.save(&RealDisk, dir) {
@@ -146,31 +193,32 @@ impl Handshake {
 impl super::Inner {
     /// Whether the sender is the control group's leader of this cluster, as far as can be seen
     /// here.
-    fn may_steer(&self, name: &str, wire: &v1::SteerRequest) -> Result<(), String> {
+    fn may_steer(&self, name: &str, wire: &v1::SteerRequest) -> Result<(), SteerRefusal> {
         let own = &self.identity;
         let (node, from) = (own.node, wire.from_node);
         if wire.cluster_id != own.cluster.0[..] {
-            return Err(format!("node {node} belongs to another cluster"));
+            return Err(SteerRefusal::OtherCluster(node));
         }
         if wire.to_node != node {
             let to = wire.to_node;
-            return Err(format!("node {node} answers at the address of node {to}"));
+            return Err(SteerRefusal::WrongAddress { node, to });
         }
         if from.to_string() != name {
-            return Err(format!(
-                "the certificate is of node {name}, the request of node {from}"
-            ));
+            return Err(SteerRefusal::WrongCertificate {
+                name: name.to_owned(),
+                from,
+            });
         }
         if own.state == StoreState::Starting {
-            return Err(format!("node {node} waits for the other first nodes"));
+            return Err(SteerRefusal::Bootstrapping(node));
         }
         let incarnation = incarnation(&wire.from_incarnation)?;
         let known = own.known.get(&from);
         if from != node && known.is_some_and(|known| *known != incarnation) {
-            return Err(format!("node {from} took part with another data directory"));
+            return Err(SteerRefusal::SenderReusedId(from));
         }
         if wire.term < self.steer_term {
-            return Err("another node leads the control group by now".to_owned());
+            return Err(SteerRefusal::StaleTerm);
         }
         Ok(())
     }
@@ -181,45 +229,32 @@ fn exclusion_reason(
     own: &crate::identity::Identity,
     wire: &v1::SteerRequest,
     roster: &Roster,
-) -> Option<String> {
-    let node = own.node;
+) -> Option<SteerRefusal> {
+    let (node, highest) = (own.node, roster.highest);
     let Some(row) = roster.nodes.get(&node) else {
-        return Some(removed(node, roster.highest));
+        return Some(SteerRefusal::Removed { node, highest });
     };
     if wire.shards != own.shards {
-        return Some(format!(
-            "this node has --shards {}, the cluster has {}; start it with the cluster's number",
-            own.shards, wire.shards
-        ));
+        return Some(SteerRefusal::Shards {
+            own: own.shards,
+            cluster: wire.shards,
+        });
     }
-    let spoken = row.incarnation != [0; 16];
-    (spoken && row.incarnation != own.incarnation.to_be_bytes()).then(|| {
-        format!(
-            "node {node} already took part with another data directory; replace it with a new id above {}: postroad members \
-             add, then postroad members remove {node}",
-            roster.highest
-        )
-    })
+    let is_recorded = row.incarnation != [0; 16];
+    (is_recorded && row.incarnation != own.incarnation.to_be_bytes())
+        .then_some(SteerRefusal::ReusedId { node, highest })
 }
 
-fn removed(node: u64, highest: u64) -> String {
-    format!(
-        "node {node} was removed from the cluster and its id is never used again; others hold what it held, so its data can be \
-         deleted. To take part again: an empty data directory and a --node-id above {highest}"
-    )
-}
-
-fn roster(wire: &v1::SteerRequest) -> Result<Roster, String> {
+fn roster(wire: &v1::SteerRequest) -> Result<Roster, SteerRefusal> {
     let nodes = wire.nodes.iter().cloned().map(node_from_wire);
-    let nodes: BTreeMap<u64, NodeRow> =
-        nodes.collect::<Result<_, _>>().map_err(|e| e.to_string())?;
+    let nodes: BTreeMap<u64, NodeRow> = nodes.collect::<Result<_, _>>()?;
     Ok(Roster {
         nodes,
         highest: wire.highest_node,
     })
 }
 
-fn incarnation(bytes: &Bytes) -> Result<u128, String> {
+fn incarnation(bytes: &Bytes) -> Result<u128, SteerRefusal> {
     let sixteen = bytes.as_ref().try_into().map(u128::from_be_bytes);
-    sixteen.map_err(|_| "the incarnation of the sender has not 16 octets".to_owned())
+    sixteen.map_err(|_| SteerRefusal::InvalidIncarnation)
 }

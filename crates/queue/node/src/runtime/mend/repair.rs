@@ -11,8 +11,8 @@ use replica::state::ExpectedDigest;
 use tokio::sync::oneshot;
 use wal::Location;
 
-use super::BodyRepairer;
 use super::proof::EntryVerifier;
+use super::{BodyRepairer, NoCopy};
 use crate::event::{LogEvent, Mailboxes, StateEvent};
 
 /// Pause after a repair: at most 20 entries a second, 25 MiB of big ones. Mail must not wait for
@@ -32,6 +32,19 @@ enum RepairStatus {
     InProgress,
     /// Nothing refers to the corrupt location.
     Over,
+}
+
+/// Why a body cannot be repaired now.
+#[derive(Debug, thiserror::Error)]
+enum RepairError {
+    #[error("the node ends")]
+    ShuttingDown,
+    #[error(transparent)]
+    NoCopy(#[from] NoCopy),
+    #[error("its messages cannot be looked up now")]
+    DigestsUnavailable,
+    #[error("entry {0} of its message cannot be had now, so it cannot be proved")]
+    SiblingUnavailable(u64),
 }
 
 impl BodyRepairer {
@@ -54,7 +67,8 @@ impl BodyRepairer {
                         }
                         metrics::gauge!("postroad_bodies_damaged").set(damaged.len() as f64);
                     }
-                    Err(why) => {
+                    Err(error) => {
+                        let why = error.to_string();
                         tracing::error!(group, index, why, "a damaged body is not mended yet")
                     }
                 }
@@ -72,15 +86,15 @@ impl BodyRepairer {
         index: u64,
         from: Location,
         digests: &mut DigestsByReplica,
-    ) -> Result<RepairStatus, String> {
+    ) -> Result<RepairStatus, RepairError> {
         let (reply, located) = oneshot::channel();
         let asked = mail.state.send(StateEvent::LocateBody {
             group,
             index,
             reply,
         });
-        asked.map_err(|_| "the node ends".to_owned())?;
-        let located = located.await.map_err(|_| "the node ends".to_owned())?;
+        asked.map_err(|_| RepairError::ShuttingDown)?;
+        let located = located.await.map_err(|_| RepairError::ShuttingDown)?;
         let Some((replica, _)) = located.filter(|(_, at)| *at == from) else {
             // The message was settled, or the body has an intact copy elsewhere.
             return Ok(RepairStatus::Over);
@@ -92,7 +106,7 @@ impl BodyRepairer {
             from,
             data,
         };
-        log.send(mend).map_err(|_| "the node ends".to_owned())?;
+        log.send(mend).map_err(|_| RepairError::ShuttingDown)?;
         metrics::counter!("postroad_bodies_mended_total").increment(1);
         tracing::info!(
             group,
@@ -110,7 +124,7 @@ impl BodyRepairer {
         index: u64,
         from: Location,
         digests: &mut DigestsByReplica,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Bytes, RepairError> {
         let group = group_of(replica);
         let mut refused = BTreeSet::new();
         let mut proofs: Option<Vec<EntryVerifier>> = None;
@@ -147,12 +161,12 @@ impl BodyRepairer {
         replica: u32,
         index: u64,
         digests: &mut DigestsByReplica,
-    ) -> Result<Vec<EntryVerifier>, String> {
+    ) -> Result<Vec<EntryVerifier>, RepairError> {
         if digests.is_none() {
             *digests = self.load_expected_digests().await;
         }
         let Some(all) = digests.as_ref() else {
-            return Err("its messages cannot be looked up now".to_owned());
+            return Err(RepairError::DigestsUnavailable);
         };
         let mut proofs = Vec::new();
         for expected_digests in all.get(&replica).into_iter().flatten() {
@@ -166,9 +180,7 @@ impl BodyRepairer {
             let mut others = BTreeMap::new();
             for other in EntryVerifier::others(expected_digests, index) {
                 let Some(data) = self.read_sibling_entry(replica, other).await else {
-                    return Err(format!(
-                        "entry {other} of its message cannot be had now, so it cannot be proved"
-                    ));
+                    return Err(RepairError::SiblingUnavailable(other));
                 };
                 others.insert(other, data);
             }

@@ -1,17 +1,24 @@
 //! Receives a snapshot: validates, stages and fsyncs it, then passes it to Raft. A failure never
 //! touches the replica's existing state (nats#7556).
 
+use std::io;
+
 use bytes::Bytes;
 use proto::v1;
 use proto::v1::snapshot_chunk::What;
 use raft::eraftpb::{Message, MessageType};
 use replica::node::{SnapshotInput, SnapshotMeta};
-use replica::snapshot::{SnapshotDecoder, SnapshotIndex, StagedSnapshot};
+use replica::snapshot::{
+    SnapshotCorruption, SnapshotDecoder, SnapshotIndex, StagedSnapshot, VerifyError,
+};
+use replica::wire::log::WireError;
 use tokio::sync::mpsc;
+use tokio::task::JoinError;
 use tonic::Streaming;
 use wal::DiskUsage;
 
 use super::{INCOMING_MAX, Incoming, Snapshots};
+use crate::peer::PeerError;
 
 /// Chunks buffered between the network and the disk.
 const CHUNKS_AHEAD: usize = 2;
@@ -21,6 +28,71 @@ const IDLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Disk bytes that must remain free beyond what a snapshot needs.
 const SPARE_BYTES: u64 = 1 << 20;
+
+/// Why an incoming snapshot is rejected. The sender logs the text.
+#[derive(Debug, thiserror::Error)]
+pub enum ReceiveError {
+    #[error("a snapshot begins with one message")]
+    NotOneMessage,
+    #[error(transparent)]
+    InvalidMessage(WireError),
+    #[error("a Raft message names another node than its frame")]
+    WrongSender,
+    #[error("group {group}: {error}")]
+    Group { group: u32, error: StageError },
+}
+
+/// Why a group's snapshot could not be staged.
+#[derive(Debug, thiserror::Error)]
+pub enum StageError {
+    #[error("a snapshot begins with a MsgSnapshot")]
+    NotASnapshot,
+    #[error(transparent)]
+    InvalidMetadata(WireError),
+    #[error("snapshot {0:016x} is being received or installed already")]
+    InProgress(u64),
+    #[error("{INCOMING_MAX} other snapshots come in already")]
+    TooMany,
+    #[error(transparent)]
+    NoSpace(#[from] NoSpace),
+    #[error("the sender fell silent")]
+    Idle,
+    #[error(transparent)]
+    Stream(PeerError),
+    #[error("a chunk without records")]
+    EmptyChunk,
+    #[error("the snapshot is damaged: {0}")]
+    Corrupt(#[from] SnapshotCorruption),
+    #[error("nothing can be staged: {0}")]
+    Create(io::Error),
+    #[error("it cannot be staged: {0}")]
+    Write(io::Error),
+    #[error("it cannot be made durable: {0}")]
+    Sync(io::Error),
+    #[error(transparent)]
+    Verify(#[from] VerifyError),
+    #[error(transparent)]
+    Task(JoinError),
+    #[error("this node ends")]
+    ShuttingDown,
+}
+
+/// The disk is too full for a snapshot. All sizes are in bytes.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "no room for its snapshot: {} MiB are needed ({} MiB of them for what frees space, {} MiB for \
+     other snapshots), {} MiB free; make room on this node's disk",
+    needed >> 20,
+    reserved >> 20,
+    others >> 20,
+    free >> 20
+)]
+pub struct NoSpace {
+    needed: u64,
+    reserved: u64,
+    others: u64,
+    free: u64,
+}
 
 /// A group's slot among the incoming snapshots. Released on drop unless the transfer succeeded.
 struct IncomingSlot {
@@ -43,27 +115,27 @@ impl Snapshots {
     /// Receives the snapshot announced by `frame`. The sender must already be verified.
     ///
     /// # Errors
-    /// A rejection message for the sender, naming the group and the problem.
+    /// Returns why the snapshot is rejected.
     pub async fn receive(
         &self,
         frame: v1::PeerFrame,
         mut chunks: Streaming<v1::SnapshotChunk>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReceiveError> {
         let (group, message, made) = parse_first_frame(frame)?;
-        let refused = |text: String| format!("group {group}: {text}");
+        let refused = |error| ReceiveError::Group { group, error };
         let mut place = self.reserve_slot(group, &made).map_err(refused)?;
         let staged = self.0.staging.begin(group, made.id);
-        let staged = staged.map_err(|e| refused(format!("nothing can be staged: {e}")))?;
+        let staged = staged.map_err(|e| refused(StageError::Create(e)))?;
         let (to, octets) = mpsc::channel(CHUNKS_AHEAD);
         let (hub, id) = (self.clone(), made.id);
         let writing = tokio::task::spawn_blocking(move || hub.stage(group, id, staged, octets));
         loop {
             let next = tokio::time::timeout(IDLE_TIMEOUT, chunks.message()).await;
-            let next = next.map_err(|_| refused("the sender fell silent".to_owned()))?;
-            let chunk = next.map_err(|status| refused(status.message().to_owned()))?;
+            let next = next.map_err(|_| refused(StageError::Idle))?;
+            let chunk = next.map_err(|status| refused(StageError::Stream(status.into())))?;
             let Some(chunk) = chunk else { break };
             let Some(What::Records(records)) = chunk.what else {
-                return Err(refused("a chunk without records".to_owned()));
+                return Err(refused(StageError::EmptyChunk));
             };
             if to.send(records).await.is_err() {
                 // The writer failed. Its error is returned below.
@@ -71,7 +143,7 @@ impl Snapshots {
             }
         }
         drop(to);
-        let written = writing.await.map_err(|e| refused(e.to_string()))?;
+        let written = writing.await.map_err(|e| refused(StageError::Task(e)))?;
         let octets = written.map_err(refused)?;
         tracing::info!(group, index = made.index, octets, "a snapshot is staged");
         metrics::counter!("postroad_snapshots_total", "outcome" => "received").increment(1);
@@ -80,18 +152,15 @@ impl Snapshots {
         Ok(())
     }
 
-    fn reserve_slot(&self, group: u32, made: &SnapshotMeta) -> Result<IncomingSlot, String> {
+    fn reserve_slot(&self, group: u32, made: &SnapshotMeta) -> Result<IncomingSlot, StageError> {
         // Bodies are stored twice: staged, then in the log.
         let needed = made.body_bytes.saturating_mul(2) + SPARE_BYTES;
         let mut incoming = self.incoming();
         if let Some(other) = incoming.get(&group) {
-            return Err(format!(
-                "snapshot {:016x} is being received or installed already",
-                other.id
-            ));
+            return Err(StageError::InProgress(other.id));
         }
         if incoming.len() >= INCOMING_MAX {
-            return Err(format!("{INCOMING_MAX} other snapshots come in already"));
+            return Err(StageError::TooMany);
         }
         let others = incoming
             .values()
@@ -121,47 +190,37 @@ impl Snapshots {
         id: u64,
         mut staged: StagedSnapshot,
         mut octets: mpsc::Receiver<Bytes>,
-    ) -> Result<u64, String> {
+    ) -> Result<u64, StageError> {
         let helper = self.helper();
         let mut checker = SnapshotDecoder::new(id);
         let mut places = SnapshotIndex::default();
         while let Some(chunk) = octets.blocking_recv() {
             if helper.should_stop() {
-                return Err("this node ends".to_owned());
+                return Err(StageError::ShuttingDown);
             }
             let mut rest = chunk.clone();
-            loop {
-                match checker.next(&mut rest) {
-                    Ok(Some(record)) => {
-                        let read = (chunk.len() - rest.len()) as u64;
-                        places.add(&record, staged.bytes_written + read);
-                    }
-                    Ok(None) => break,
-                    Err(damage) => return Err(format!("the snapshot is damaged: {damage}")),
-                }
+            while let Some(record) = checker.next(&mut rest)? {
+                let read = (chunk.len() - rest.len()) as u64;
+                places.add(&record, staged.bytes_written + read);
             }
-            let written = staged.write(&chunk);
-            written.map_err(|e| format!("it cannot be staged: {e}"))?;
+            staged.write(&chunk).map_err(StageError::Write)?;
             metrics::counter!("postroad_snapshot_bytes_total", "direction" => "received")
                 .increment(chunk.len() as u64);
             if let Some(it) = self.incoming().get_mut(&group) {
                 it.staged_bytes = staged.bytes_written;
             }
         }
-        let whole = checker.finish();
-        whole.map_err(|damage| format!("the snapshot is damaged: {damage}"))?;
+        checker.finish()?;
         let (octets, path) = (staged.bytes_written, staged.path.clone());
-        let durable = staged.finish();
-        durable.map_err(|e| format!("it cannot be made durable: {e}"))?;
-        let expected_digests = places.verify(&path, || helper.should_stop());
-        expected_digests.map_err(|e| e.to_string())?;
+        staged.finish().map_err(StageError::Sync)?;
+        places.verify(&path, || helper.should_stop())?;
         Ok(octets)
     }
 }
 
 /// Checks that the disk has room for `needed` bytes, given that other snapshots will use `others`
 /// more.
-fn check_disk_space(disk: &DiskUsage, needed: u64, others: u64) -> Result<(), String> {
+fn check_disk_space(disk: &DiskUsage, needed: u64, others: u64) -> Result<(), NoSpace> {
     // Disk usage has not been measured yet.
     if disk.limit == 0 {
         return Ok(());
@@ -171,34 +230,32 @@ fn check_disk_space(disk: &DiskUsage, needed: u64, others: u64) -> Result<(), St
     if free >= needed {
         return Ok(());
     }
-    Err(format!(
-        "no room for its snapshot: {} MiB are needed ({} MiB of them for what frees space, {} MiB for other snapshots), \
-         {} MiB free; make room on this node's disk",
-        needed >> 20,
-        disk.reserved >> 20,
-        others >> 20,
-        free >> 20
-    ))
+    Err(NoSpace {
+        needed,
+        reserved: disk.reserved,
+        others,
+        free,
+    })
 }
 
 /// Parses the first frame into the group, the Raft message and the snapshot metadata.
-fn parse_first_frame(frame: v1::PeerFrame) -> Result<(u32, Message, SnapshotMeta), String> {
+fn parse_first_frame(frame: v1::PeerFrame) -> Result<(u32, Message, SnapshotMeta), ReceiveError> {
     let from = frame.from_node;
     let mut messages = frame.messages.into_iter();
     let (Some(wire), None) = (messages.next(), messages.next()) else {
-        return Err("a snapshot begins with one message".to_owned());
+        return Err(ReceiveError::NotOneMessage);
     };
-    let (group, message) = replica::wire::raft::from_wire(wire).map_err(|e| e.to_string())?;
+    let (group, message) =
+        replica::wire::raft::from_wire(wire).map_err(ReceiveError::InvalidMessage)?;
+    let refused = |error| ReceiveError::Group { group, error };
     if message.get_msg_type() != MessageType::MsgSnapshot || !message.has_snapshot() {
-        return Err(format!(
-            "group {group}: a snapshot begins with a MsgSnapshot"
-        ));
+        return Err(refused(StageError::NotASnapshot));
     }
     if queue::control::node_of(message.from) != from {
-        return Err("a Raft message names another node than its frame".to_owned());
+        return Err(ReceiveError::WrongSender);
     }
     let made = replica::wire::snapshot::from_raft(message.get_snapshot());
-    let made = made.map_err(|e| format!("group {group}: {e}"))?;
+    let made = made.map_err(|e| refused(StageError::InvalidMetadata(e)))?;
     Ok((group, message, made))
 }
 
@@ -219,7 +276,9 @@ mod tests {
             ..DiskUsage::default()
         };
         assert_eq!(check_disk_space(&disk, 768 * MIB, 0), Ok(()));
-        let refused = check_disk_space(&disk, 769 * MIB, 0).unwrap_err();
+        let refused = check_disk_space(&disk, 769 * MIB, 0)
+            .unwrap_err()
+            .to_string();
         assert!(
             refused.starts_with("no room for its snapshot: 1025 MiB are needed (256 MiB"),
             "{refused}"

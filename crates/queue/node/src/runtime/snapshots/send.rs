@@ -20,7 +20,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use wal::{Location, LogReader};
 
 use super::{SendGuard, Snapshots};
-use crate::runtime::Helper;
+use crate::peer::PeerError;
+use crate::runtime::{FetchError, Helper};
 
 /// Bandwidth limit per snapshot. Mail has priority on disk and network.
 const BYTES_PER_SECOND: u64 = 200_000_000;
@@ -41,6 +42,30 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Chunks ahead of the HTTP/2 window.
 const CHUNKS_AHEAD: usize = 2;
 
+/// Why a snapshot did not arrive.
+#[derive(Debug, thiserror::Error)]
+enum SendError {
+    #[error("this replica leads no longer, or ends")]
+    Cancelled,
+    #[error("node {0} is not known here")]
+    UnknownNode(u64),
+    #[error("no connection within 5 s")]
+    ConnectTimeout,
+    #[error(transparent)]
+    Peer(#[from] PeerError),
+    #[error("nothing moved for {0:.0?}")]
+    Stalled(Duration),
+    /// Holds the receiver's reason.
+    #[error("{0}")]
+    Refused(String),
+    #[error(transparent)]
+    Store(StoreError),
+    #[error("the body of entry {index} cannot be read: {error}")]
+    Body { index: u64, error: FetchError },
+    #[error("this node ends")]
+    ShuttingDown,
+}
+
 /// Sends one snapshot and reports the outcome to Raft.
 pub(super) async fn send(hub: Snapshots, mut report: SendGuard, message: Message) {
     let started = Instant::now();
@@ -57,7 +82,7 @@ pub(super) async fn send(hub: Snapshots, mut report: SendGuard, message: Message
     let sending = stream(&hub, group, id, node, message, export, &sent);
     let outcome = tokio::select! {
         outcome = sending => outcome,
-        () = dropped.cancelled() => Err("this replica leads no longer, or ends".to_owned()),
+        () = dropped.cancelled() => Err(SendError::Cancelled),
     };
     let octets = sent.load(Ordering::Relaxed);
     match outcome {
@@ -79,7 +104,7 @@ pub(super) async fn send(hub: Snapshots, mut report: SendGuard, message: Message
                 node,
                 index,
                 octets,
-                error,
+                error = error.to_string(),
                 "a snapshot did not arrive; it is tried again"
             );
         }
@@ -94,15 +119,15 @@ async fn stream(
     message: Message,
     export: Export,
     sent: &Arc<AtomicU64>,
-) -> Result<(), String> {
+) -> Result<(), SendError> {
     let route = hub.0.peers.route(node);
-    let route = route.ok_or_else(|| format!("node {node} is not known here"))?;
+    let route = route.ok_or(SendError::UnknownNode(node))?;
     let mut frame = route.frame();
     frame.messages = replica::wire::raft::to_wire(group, message)
         .into_iter()
         .collect();
     let connecting = tokio::time::timeout(CONNECT_TIMEOUT, route.connect()).await;
-    let channel = connecting.map_err(|_| "no connection within 5 s".to_owned())??;
+    let channel = connecting.map_err(|_| SendError::ConnectTimeout)??;
     let mut client =
         PeerClient::new(channel).max_encoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
     let (to, chunks) = mpsc::channel(CHUNKS_AHEAD);
@@ -132,7 +157,7 @@ async fn stream(
                 if now != last {
                     (last, since) = (now, Instant::now());
                 } else if since.elapsed() >= stall_timeout(producing.is_finished(), sent) {
-                    return Err(format!("nothing moved for {:.0?}", since.elapsed()));
+                    return Err(SendError::Stalled(since.elapsed()));
                 }
             }
         }
@@ -147,7 +172,7 @@ async fn stream(
     // Prefer a local error, since it is the cause of the remote one.
     match producing.await {
         Ok(Err(ProducerError::Local(error))) => Err(error),
-        _ => Err(refusal),
+        _ => Err(SendError::Refused(refusal)),
     }
 }
 
@@ -165,14 +190,14 @@ fn stall_timeout(all_is_sent: bool, sent: &AtomicU64) -> Duration {
 /// Why the snapshot producer stopped.
 enum ProducerError {
     /// A local failure.
-    Local(String),
+    Local(SendError),
     /// The receiver closed the stream. Its response has the reason.
-    There,
+    ReceiverClosed,
 }
 
 impl From<StoreError> for ProducerError {
     fn from(error: StoreError) -> ProducerError {
-        ProducerError::Local(error.to_string())
+        ProducerError::Local(SendError::Store(error))
     }
 }
 
@@ -221,10 +246,11 @@ impl Producer {
         };
         let mender = &self.hub.0.mender;
         let instead = mender.fetch_body_blocking(self.group, index, location, &error);
-        instead.map_err(|why| {
-            let text = format!("the body of entry {index} cannot be read: {why}");
+        instead.map_err(|error| {
+            let error = SendError::Body { index, error };
+            let text = error.to_string();
             tracing::error!(group = self.group, text, "a snapshot is not complete");
-            ProducerError::Local(text)
+            ProducerError::Local(error)
         })
     }
 
@@ -238,12 +264,12 @@ impl Producer {
 
     fn send(&mut self, records: Bytes) -> Result<(), ProducerError> {
         if self.helper.should_stop() {
-            return Err(ProducerError::Local("this node ends".to_owned()));
+            return Err(ProducerError::Local(SendError::ShuttingDown));
         }
         let octets = records.len() as u64;
         let what = Some(What::Records(records));
         let sent = self.to.blocking_send(v1::SnapshotChunk { what });
-        sent.map_err(|_| ProducerError::There)?;
+        sent.map_err(|_| ProducerError::ReceiverClosed)?;
         self.chunks_sent.fetch_add(1, Ordering::Relaxed);
         metrics::counter!("postroad_snapshot_bytes_total", "direction" => "sent").increment(octets);
         self.hub

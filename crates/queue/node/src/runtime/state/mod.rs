@@ -5,19 +5,8 @@
 //! lock and sees no half of an entry. Raft and the disk have threads of their own and never wait
 //! for this one.
 
-mod apply;
-mod calls;
-mod declared;
-mod flush;
 mod history;
-mod lead;
-mod moved;
-mod placed;
-mod records;
 mod replies;
-mod snapshot;
-
-pub use apply::track_body_locations;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,20 +14,38 @@ use std::sync::atomic::AtomicU64;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use bytes::Bytes;
+use leader::placement::{HostedReplica, ReplicaChange, replica_change};
+use leader::{
+    BodyCache, Environment, GroupOrder, Leader, LeaderConfig, LeaderContext, LeaderOutput,
+    PendingHeaderRead, Policy, ReportSettings, RouteAction, StreamId, Streams, Ticket,
+};
+use proto::v1;
+use proto::v1::lease_request::What as LeaseRequest;
+use queue::control::{Placement, group_of, log_group, node_of, peer_of, shard_group};
+use queue::{Effect, Rows};
+use replica::collect::{CollectEvent, MoveBatch};
+use replica::node::{Committed, Group, GroupConfig, Membership, Plan, SnapshotInput, SnapshotMeta};
+use replica::state::{
+    Cleaner, CompletedFlush, CompletedImport, GroupState, SegmentLiveData, Store, StoreError,
+};
+use replica::storage::{CacheBudget, GroupLog};
+use tokio::sync::{broadcast, watch};
+use util::clock::unix_ms;
+use wal::{EntryKind, HardState, Location, LogReader};
 
-use super::control::{Control, ControlSettings};
-use super::recover::RecoveredState;
+use history::EventBatch;
+use replies::Reply;
+
+use super::control::{Control, ControlSettings, not_leader, redirect_put};
+use super::recover::{RecoveredState, initial_membership};
+use super::{Health, questions, snapshots};
 use crate::config::{Config, Error};
 use crate::directory::Directory;
-use crate::event::{LogEvent, Mailboxes, RaftEvent, StateEvent};
-use leader::ReportSettings;
-use leader::Ticket;
-use leader::{BodyCache, Leader, LeaderOutput, Policy, Streams};
-use replica::node::Membership;
-use replica::state::{GroupState, Store};
-use replica::storage::CacheBudget;
-use wal::LogReader;
+use crate::event::{
+    AppendCall, InstallError, LeaseCall, LogEvent, Mailboxes, MembersCall, PutCall, RaftEvent,
+    RecordClock, RecordsCall, RecordsChanged, SettleCall, ShardRequest, SnapshotWork, StateEvent,
+};
 
 /// Maximum events handled before leaders run. Requests in one batch share log entries.
 const MAX_EVENTS_PER_BATCH: usize = 4096;
@@ -60,11 +67,19 @@ const PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest sleep without events.
 const MAX_IDLE_SLEEP: Duration = Duration::from_millis(500);
 
+/// How long leaders wait for config at startup. A missing or unreachable config source must not
+/// stop mail. Clients retry for longer than this.
+const CONFIG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Entries that a watcher may fall behind before its watch ends. It bounds the memory that a
+/// stalled one holds.
+const WATCH_LAG_MAX: usize = 256;
+
 /// One shard on this node.
 pub struct Shard {
     pub rows: GroupState,
     pub leader: Option<Leader>,
-    pub record_feed: records::RecordFeed,
+    pub record_feed: RecordFeed,
     /// Tickets whose entries are committed and not yet applied, by index.
     pub tickets: BTreeMap<u64, Ticket>,
     /// Membership changes waiting for their entry to be applied, by index.
@@ -77,7 +92,7 @@ impl Shard {
         Shard {
             rows,
             leader: None,
-            record_feed: records::RecordFeed::default(),
+            record_feed: RecordFeed::default(),
             tickets: BTreeMap::new(),
             conf: BTreeMap::new(),
         }
@@ -127,7 +142,7 @@ pub struct StateThread {
     /// Updates to the DSN settings.
     pub report_settings: watch::Receiver<Option<Arc<ReportSettings>>>,
     /// Set while leaders wait for the initial config. `None` once it has arrived or timed out.
-    pub config_wait: Option<declared::ConfigWait>,
+    pub config_wait: Option<ConfigWait>,
     pub seed: u64,
     /// The highest state machine version that this binary advertises.
     pub supported_version: u32,
@@ -141,7 +156,7 @@ pub struct StateThread {
     pub removed_during_install: BTreeMap<u32, u64>,
     pub flushing: bool,
     /// Body relocations by the collector that are not yet durable.
-    pub moved: moved::PendingRelocations,
+    pub moved: PendingRelocations,
     pub next_flush: Instant,
     pub next_publish: Instant,
     /// Segment pins of bodies repaired since the last freeze. `flushing_repair_pins` has the
@@ -232,13 +247,13 @@ impl StateThread {
             },
             retry: config.retry.clone(),
             report_settings: config.report_settings.clone(),
-            config_wait: Some(declared::ConfigWait::default())
+            config_wait: Some(ConfigWait::default())
                 .filter(|_| config.report_settings.borrow().is_none()),
             seed: rand::random(),
             supported_version: config.state_machine,
             tickets,
             flushing: false,
-            moved: moved::PendingRelocations::new(collect),
+            moved: PendingRelocations::new(collect),
             next_flush: now + FLUSH_INTERVAL,
             next_publish: now,
             repair_pins: Vec::new(),
@@ -343,7 +358,7 @@ impl StateThread {
             StateEvent::Records(group, call) => self.records_call(group, call),
             StateEvent::HeaderRead(pending, header) => self.header_read(pending, &header),
             StateEvent::Unreadable(what) => {
-                let (group, id) = (what.shard + 1, what.id);
+                let (group, id) = (shard_group(what.shard), what.id);
                 if !self.with_leader(group, |leader, cx| leader.handle_unreadable_body(what, cx)) {
                     self.streams.refund(id.stream, id.bytes);
                 }
@@ -390,6 +405,1291 @@ impl StateThread {
     }
 }
 
+/// Applies committed entries in order and responds to waiting requests.
+impl StateThread {
+    /// Applies entries in order and responds to waiting requests.
+    fn apply_committed(
+        &mut self,
+        group: u32,
+        tickets: Vec<(u64, Ticket)>,
+        entries: Vec<Committed>,
+    ) {
+        let Some(last) = entries.last().map(|e| e.index) else {
+            if let Some(shard) = self.shards.get_mut(&group) {
+                shard.tickets.extend(tickets);
+            } else if let Some(control) = &mut self.control {
+                control.tickets(tickets);
+            }
+            return;
+        };
+        if group == queue::control::CONTROL_GROUP {
+            let Some(mut control) = self.control.take() else {
+                return;
+            };
+            control.tickets(tickets);
+            for entry in entries {
+                let context = self.read_command(group, &entry);
+                if self.health.stopped().is_some() {
+                    return;
+                }
+                control.apply(&entry, context, &self.directory, &self.health);
+                if self.health.stopped().is_some() {
+                    self.mailboxes.raft.send(RaftEvent::Stop);
+                }
+                if let Some(members) = self.control_conf.remove(&entry.index) {
+                    control.members_changed(replica::wire::members::to_bytes(&members));
+                }
+            }
+            self.control = Some(control);
+        } else {
+            let Some(mut shard) = self.shards.remove(&group) else {
+                return;
+            };
+            shard.tickets.extend(tickets);
+            // Read the clock once per batch. Reading it per entry costs a tenth of this thread's
+            // time.
+            let now = Instant::now();
+            let mut out = LeaderOutput::default();
+            let first = shard.rows.applied().0 + 1;
+            let mut events = EventBatch::new(&self.history, group, shard.leader.is_some());
+            for entry in entries {
+                self.apply(group, &mut shard, &entry, now, &mut events, &mut out);
+            }
+            // Events that were derived from unreadable rows may be wrong; the entries are applied
+            // again after the restart.
+            if shard.rows.error().is_none() {
+                events.finish(&self.history, first..=shard.rows.applied().0);
+            }
+            shard.tickets = shard.tickets.split_off(&(last + 1));
+            self.shards.insert(group, shard);
+            self.dispatch_output(group, out);
+        }
+        let _ = self.mailboxes.applied.send((group, last));
+    }
+
+    fn apply(
+        &mut self,
+        group: u32,
+        shard: &mut Shard,
+        entry: &Committed,
+        now: Instant,
+        events: &mut EventBatch,
+        out: &mut LeaderOutput,
+    ) {
+        // After an unreadable or undecodable entry stops the node, later entries must not be
+        // applied and nothing is flushed.
+        if entry.index <= shard.rows.applied().0 || self.health.stopped().is_some() {
+            return;
+        }
+        let mut effects = Vec::new();
+        if entry.kind == EntryKind::Normal {
+            let context = self.read_command(group, entry);
+            if self.health.stopped().is_some() {
+                return;
+            }
+            if !context.is_empty() {
+                match replica::wire::log::decode_with_offset(&context, self.supported_version) {
+                    Ok((facts, offset_ms)) => {
+                        let offset = leader::ClockOffset(offset_ms);
+                        effects = events.apply(&mut shard.rows, entry.index, &facts, offset);
+                    }
+                    Err(error) => {
+                        let text = format!(
+                            "entry {} of group {group} cannot be understood: {error}. This replica stops; start it with \
+                             the program version that the rest of the cluster runs",
+                            entry.index
+                        );
+                        self.health.stop_permanently(&text);
+                        self.mailboxes.raft.send(RaftEvent::Stop);
+                        return;
+                    }
+                }
+            }
+        }
+        track_body_locations(&mut shard.rows, entry.index, entry.location, &effects);
+        shard.rows.set_applied(entry.index, entry.term);
+        if let Some(members) = shard.conf.remove(&entry.index) {
+            shard
+                .rows
+                .set_conf_state(replica::wire::members::to_bytes(&members));
+        }
+        let digested = self.digest(group, shard, entry.index, &effects);
+        shard.record_feed.publish(entry.index, &effects);
+        let ticket = shard.tickets.remove(&entry.index);
+        let Some(leader) = &mut shard.leader else {
+            return;
+        };
+        let mut cx = LeaderContext {
+            rows: &mut shard.rows,
+            streams: &mut self.streams,
+            bodies: &mut self.bodies,
+            now,
+            out,
+        };
+        leader.applied((entry.index, entry.term), ticket, &effects, &mut cx);
+        if let Some(next) = digested {
+            leader.digested(&next, now);
+        }
+        // Respond as each entry is applied, not at the end of the batch.
+        self.replies.deliver(out);
+    }
+
+    /// Computes, publishes and compares a row digest if the entry requests one. Returns the start
+    /// key of the next digest.
+    fn digest(
+        &mut self,
+        group: u32,
+        shard: &mut Shard,
+        index: u64,
+        effects: &[Effect],
+    ) -> Option<Vec<u8>> {
+        let (from, rows) = effects.iter().find_map(|effect| match effect {
+            Effect::DigestRequested { from, rows } => Some((from, *rows)),
+            _ => None,
+        })?;
+        let start = Instant::now();
+        let found = replica::state::digest(&mut shard.rows, from, rows);
+        metrics::histogram!("postroad_digest_seconds").record(start.elapsed());
+        // A row that could not be read stops this replica in any case.
+        if shard.rows.error().is_none() {
+            let own = self.directory.own();
+            let judgement = self
+                .directory
+                .record_digest(group, index, own, found.digest.0);
+            if self.health.handle_digest_comparison(group, &judgement) {
+                self.mailboxes.raft.send(RaftEvent::Stop);
+            }
+        }
+        Some(found.next)
+    }
+
+    /// Returns an entry's encoded command, reading it from the log if it is not cached (after a
+    /// restart).
+    fn read_command(&self, group: u32, entry: &Committed) -> Bytes {
+        if let Some(context) = &entry.context {
+            return context.clone();
+        }
+        let read = match entry.location {
+            Some(location) => self
+                .reader
+                .read_entry(location, group, entry.index)
+                .map_err(|e| e.to_string()),
+            None => Err("its place in the log is not known".to_owned()),
+        };
+        match read {
+            Ok(entry) => entry.context,
+            Err(error) => {
+                let text = format!(
+                    "entry {} of group {group} cannot be read back: {error}",
+                    entry.index
+                );
+                self.health.stop_permanently(&text);
+                self.mailboxes.raft.send(RaftEvent::Stop);
+                Bytes::new()
+            }
+        }
+    }
+}
+
+/// Handles client requests to the shards that this node leads: append, lease, settle and queries.
+impl StateThread {
+    fn handle_appends(&mut self, calls: Vec<AppendCall>) {
+        let now = Instant::now();
+        let mut out: BTreeMap<u32, LeaderOutput> = BTreeMap::new();
+        for call in calls {
+            let group = shard_group(call.shard);
+            if call.shard >= self.shard_count {
+                let text = format!("shard {} does not exist on this cluster", call.shard);
+                call.reply
+                    .send_with(proto::v1::AppendOutcome::Invalid, String::new(), text);
+                continue;
+            }
+            let shard = self.shards.get_mut(&group);
+            let led = shard.and_then(|shard| Some((shard.leader.as_mut()?, &mut shard.rows)));
+            let Some((leader, rows)) = led else {
+                let address = self.directory.leader_address(group);
+                call.reply
+                    .send_with(proto::v1::AppendOutcome::NotLeader, address, String::new());
+                continue;
+            };
+            let full = self.directory.majority_full(group);
+            let out = out.entry(group).or_default();
+            let mut cx = LeaderContext {
+                rows,
+                streams: &mut self.streams,
+                bodies: &mut self.bodies,
+                now,
+                out,
+            };
+            let request = self.replies.add(Reply::Append(call.reply));
+            leader.append(call.kind, request, full, &mut cx);
+        }
+        for (group, out) in out {
+            self.dispatch_output(group, out);
+        }
+    }
+
+    fn handle_settles(&mut self, calls: Vec<SettleCall>) {
+        for call in calls {
+            let group = shard_group(call.shard);
+            let leads = self.shards.get(&group).is_some_and(|s| s.leader.is_some());
+            if !leads {
+                let address = self.directory.leader_address(group);
+                call.reply
+                    .send(proto::v1::SettleOutcome::NotLeader, address);
+                continue;
+            }
+            let request = self.replies.add(Reply::Settle(call.reply));
+            self.with_leader(group, |leader, cx| {
+                leader.decide_settle(call.item, request, cx);
+            });
+        }
+    }
+
+    fn lease(&mut self, id: StreamId, call: LeaseCall) {
+        let request = match call {
+            LeaseCall::Connected { hello, to } => {
+                self.replies.connected(id, to);
+                return self.streams.connected(id, &hello);
+            }
+            LeaseCall::Disconnected => {
+                self.replies.disconnected(id);
+                for (shard, session) in self.streams.disconnected(id) {
+                    self.with_leader(shard_group(shard), |leader, _| leader.detached(session));
+                }
+                return;
+            }
+            LeaseCall::Request(request, _permit) => request,
+        };
+        let Some(what) = request.what else { return };
+        match self.streams.route(id, what) {
+            RouteAction::Done => {}
+            RouteAction::Request(shard, what) => self.handle_shard_lease_request(id, shard, what),
+            RouteAction::Hint(sessions, hint) => {
+                for (shard, session) in sessions {
+                    self.with_leader(shard_group(shard), |leader, cx| {
+                        leader.hint(session, &hint, cx.now)
+                    });
+                }
+            }
+        }
+    }
+
+    fn handle_shard_lease_request(&mut self, id: StreamId, shard: u32, what: LeaseRequest) {
+        let group = shard_group(shard);
+        if self.shards.get(&group).is_none_or(|s| s.leader.is_none()) {
+            let leader_address = self.directory.leader_address(group);
+            let not_leader = proto::v1::NotLeader { leader_address };
+            let not_leader = proto::v1::lease_event::What::NotLeader(not_leader);
+            let mut out = LeaderOutput::default();
+            out.event(id, shard, not_leader);
+            return self.replies.deliver(&mut out);
+        }
+        self.with_leader(group, |leader, cx| leader.lease_request(id, what, cx));
+    }
+
+    fn handle_query(&mut self, question: ShardRequest) {
+        let group = shard_group(question.shard());
+        let address = self.directory.leader_address(group);
+        let shard = self.shards.get_mut(&group);
+        let led =
+            shard.and_then(|s| Some((s.leader.as_mut().filter(|l| l.is_ready())?, &mut s.rows)));
+        let Some((leader, rows)) = led else {
+            return question.not_leader(address);
+        };
+        let time = queue::Timestamp(leader.wall_ms(Instant::now()));
+        let live = questions::LeaderView {
+            leader,
+            streams: &self.streams,
+            time,
+        };
+        match question {
+            ShardRequest::OfTenant(tenant, asked) => {
+                if let Some(act) = questions::tenant::answer(&tenant, *asked, rows, &live) {
+                    self.handle_query(act);
+                }
+            }
+            ShardRequest::Act(request, reply) => {
+                let id = self.replies.add(Reply::Act(reply));
+                self.with_leader(group, |leader, cx| leader.act(id, &request, cx));
+            }
+            other => questions::answer(other, rows, &live),
+        }
+    }
+
+    /// Resumes a decision after its message header was read. If leadership was lost, the request's
+    /// outcome is unknown.
+    fn header_read(&mut self, pending: PendingHeaderRead, header: &Bytes) {
+        let group = pending.group(self.shard_count);
+        if self.shards.get(&group).is_none_or(|s| s.leader.is_none()) {
+            if let PendingHeaderRead::Settle(_, request) = pending {
+                self.replies.forget(request);
+            }
+            return;
+        }
+        self.with_leader(group, |leader, cx| {
+            leader.header_read(pending, header, cx);
+        });
+    }
+
+    /// Runs `f` on a shard's leader and dispatches its output. Returns `false` if this node is not
+    /// the leader.
+    fn with_leader(
+        &mut self,
+        group: u32,
+        f: impl FnOnce(&mut Leader, &mut LeaderContext<'_, GroupState>),
+    ) -> bool {
+        let Some(shard) = self.shards.get_mut(&group) else {
+            return false;
+        };
+        let Some(leader) = &mut shard.leader else {
+            return false;
+        };
+        let mut out = LeaderOutput::default();
+        let mut cx = LeaderContext {
+            rows: &mut shard.rows,
+            streams: &mut self.streams,
+            bodies: &mut self.bodies,
+            now: Instant::now(),
+            out: &mut out,
+        };
+        f(leader, &mut cx);
+        self.dispatch_output(group, out);
+        true
+    }
+}
+
+/// Lifecycle of the shard leaders on this node. A leader lives for one term and runs after each
+/// batch of events.
+impl StateThread {
+    fn handle_role_change(&mut self, group: u32, leads: bool, term: u64) {
+        let now = Instant::now();
+        let own_ms = unix_ms();
+        let others = self.directory.peer_wall_clocks(group, now);
+        if group == queue::control::CONTROL_GROUP {
+            if let Some(control) = &mut self.control {
+                control.on_role_change(leads, term, own_ms);
+            }
+            return;
+        }
+        let Some(shard) = self.shards.get_mut(&group) else {
+            return;
+        };
+        if shard
+            .leader
+            .as_ref()
+            .is_some_and(|l| leads && l.term == term)
+        {
+            return;
+        }
+        if shard.leader.is_some() {
+            shard.tickets.clear();
+            self.end_leader(group);
+        }
+        let Some(shard) = self.shards.get_mut(&group).filter(|_| leads) else {
+            return;
+        };
+        tracing::debug!(group, term, "leads");
+        let config = LeaderConfig {
+            group,
+            term,
+            policy: self.policy.clone(),
+            applied: shard.rows.applied().0,
+            awaits_policy: self.config_wait.is_some(),
+            seed: self.seed,
+            tickets: self.tickets.clone(),
+        };
+        let mut leader = Leader::elected(config, own_ms, &others, now);
+        let mut out = LeaderOutput::default();
+        if self.config_wait.is_none() && shard.rows.applied().1 == term {
+            leader.begin(&mut LeaderContext {
+                rows: &mut shard.rows,
+                streams: &mut self.streams,
+                bodies: &mut self.bodies,
+                now,
+                out: &mut out,
+            });
+        }
+        shard.leader = Some(leader);
+        self.dispatch_output(group, out);
+    }
+
+    /// Stops this node's leader of a group, if any, and redirects waiting clients to the next
+    /// leader.
+    fn end_leader(&mut self, group: u32) {
+        let Some(shard) = self.shards.get_mut(&group) else {
+            return;
+        };
+        shard.record_feed = Default::default();
+        let Some(leader) = shard.leader.take() else {
+            return;
+        };
+        let (address, mut out) = (
+            self.directory.leader_address(group),
+            LeaderOutput::default(),
+        );
+        leader.step_down(&address, &mut self.streams, &mut out);
+        self.streams.leader_changed(group - 1, &mut out);
+        self.replies.deliver(&mut out);
+    }
+
+    fn run_leaders(&mut self) {
+        let (now, wall, slept) = (Instant::now(), unix_ms(), slept_ms());
+        let (mut outs, mut agreed_ms) = (Vec::new(), 0);
+        for (group, shard) in &mut self.shards {
+            let Some(leader) = &mut shard.leader else {
+                continue;
+            };
+            let mut out = LeaderOutput::default();
+            let mut cx = LeaderContext {
+                rows: &mut shard.rows,
+                streams: &mut self.streams,
+                bodies: &mut self.bodies,
+                now,
+                out: &mut out,
+            };
+            let environment = Environment {
+                slept_ms: slept,
+                voters_supported_version: self
+                    .directory
+                    .min_voter_version(*group)
+                    .min(self.directory.allowed_version())
+                    .min(self.supported_version),
+            };
+            leader.run(environment, &mut cx);
+            outs.push((*group, out));
+            if leader.is_clock_check_due(now) {
+                leader.check_clock(wall, &self.directory.peer_wall_clocks(*group, now), now);
+            }
+            agreed_ms = leader.wall_ms(now);
+        }
+        for (group, out) in outs {
+            self.dispatch_output(group, out);
+        }
+        if let Some(control) = &mut self.control {
+            let know = self
+                .directory
+                .min_voter_version(queue::control::CONTROL_GROUP);
+            let proposals = control.run(now, unix_ms(), know.min(self.supported_version));
+            self.propose_control(proposals);
+        }
+        if now >= self.next_publish {
+            self.next_publish = now + PUBLISH_INTERVAL;
+            self.directory.set_cluster_time(agreed_ms);
+            self.directory.publish();
+        }
+    }
+
+    /// Dispatches a leader's output: responses, proposals and header reads.
+    fn dispatch_output(&mut self, group: u32, mut out: LeaderOutput) {
+        self.replies.deliver(&mut out);
+        if !out.proposals.is_empty() {
+            let replies = self.replies.at_commit(out.at_commit);
+            let proposals = out.proposals;
+            self.mailboxes.raft.put(RaftEvent::Propose {
+                group,
+                proposals,
+                replies,
+            });
+        }
+        for (pending, pieces) in out.reads {
+            let _ = self.headers.send((group, pending, pieces));
+        }
+    }
+}
+
+/// Flushes applied rows to the metadata store, which allows the log to be truncated.
+impl StateThread {
+    fn flush_if_due(&mut self) {
+        let now = Instant::now();
+        let bytes: usize = self.shards.values().map(|s| s.rows.overlay_bytes()).sum();
+        if self.flushing
+            || self.health.stopped().is_some()
+            || (now < self.next_flush && bytes < FLUSH_BYTES)
+        {
+            return;
+        }
+        self.next_flush = now + FLUSH_INTERVAL;
+        // Pins are not tracked per group, so keep them all if any group is excluded from the flush.
+        if self.installing.is_empty() {
+            self.moved.freeze();
+        }
+        let Some(flush) = self.freeze() else {
+            // Nothing to flush, but a follower may have caught up, allowing further truncation.
+            return self.publish_durable_state();
+        };
+        self.flushing = true;
+        let state = self.mailboxes.state.clone();
+        let history = self.history.clone();
+        // One flush at a time; the thread lives as long as the flush.
+        let spawned = self.helpers.spawn("flush", move |_| {
+            history.sync();
+            let _ = state.send(StateEvent::Flushed(flush.run()));
+        });
+        if let Err(error) = spawned {
+            // The frozen rows were dropped with the closure. Recovery replays them.
+            self.health
+                .reopen(&format!("no thread for the flush of the metadata: {error}"));
+            self.mailboxes.raft.send(RaftEvent::Stop);
+        }
+    }
+
+    fn freeze(&mut self) -> Option<replica::state::Flush> {
+        // Skip groups whose rows are being replaced by a snapshot.
+        let installing = &self.installing;
+        let shards = self.shards.values_mut().map(|s| &mut s.rows);
+        let control = self.control.as_mut().map(|control| control.rows());
+        let groups = shards.chain(control);
+        let flush = self
+            .store
+            .freeze(groups.filter(|rows| !installing.contains_key(&group_of(rows.group()))))?;
+        if self.installing.is_empty() {
+            self.flushing_repair_pins.append(&mut self.repair_pins);
+        }
+        Some(flush)
+    }
+
+    /// Tells the log and Raft threads what can be released after the last durable flush.
+    fn publish_durable_state(&mut self) {
+        // Send live segments before truncation points. The log thread uses both to release a
+        // segment, and must not combine this flush's truncation with the previous flush's live set.
+        let (live, applied) = (self.store.segments_live(), self.store.all_applied());
+        let _ = self.log.send(LogEvent::Durable {
+            live: live.clone(),
+            applied,
+        });
+        self.moved.durable(&self.log, live);
+        let shards = self
+            .shards
+            .iter()
+            .map(|(group, shard)| (*group, shard.rows.group()));
+        let control = self.control.as_ref();
+        let control = control.map(|control| (queue::control::CONTROL_GROUP, control.replica()));
+        for (group, replica) in shards.chain(control) {
+            let applied = self.store.durable_applied(replica);
+            self.mailboxes
+                .raft
+                .send(RaftEvent::Durable { group, applied });
+        }
+    }
+
+    fn flushed(&mut self, result: Result<CompletedFlush, StoreError>) -> bool {
+        self.flushing = false;
+        match result {
+            Ok(flushed) => {
+                let shards = self.shards.values_mut().map(|s| &mut s.rows);
+                let control = self.control.as_mut().map(|control| control.rows());
+                self.store.finish_flush(flushed, shards.chain(control));
+                self.publish_durable_state();
+                if !self.flushing_repair_pins.is_empty() {
+                    let pins = std::mem::take(&mut self.flushing_repair_pins);
+                    let _ = self.log.send(LogEvent::Unpin(pins));
+                }
+                if let Ok(bytes) = self.store.disk_bytes() {
+                    let bytes = bytes + self.snapshots.staged_bytes();
+                    let _ = self.log.send(LogEvent::MetadataBytes(bytes));
+                }
+                self.begin_installs();
+                true
+            }
+            Err(error) => self.store_failed("the metadata cannot be flushed", &error),
+        }
+    }
+
+    /// Handles a failed store write, after which the store rejects all writes. If the disk is full,
+    /// the node closes and reopens in 5 s. Otherwise it stops permanently and `false` is returned.
+    fn store_failed(&self, what: &str, error: &StoreError) -> bool {
+        let reopens = stop_or_reopen(&self.health, what, error);
+        self.mailboxes.raft.send(RaftEvent::Stop);
+        reopens
+    }
+
+    fn finish(mut self) {
+        let mut out = LeaderOutput::default();
+        for (group, shard) in &mut self.shards {
+            if let Some(leader) = shard.leader.take() {
+                let address = self.directory.leader_address(*group);
+                leader.step_down(&address, &mut self.streams, &mut out);
+            }
+        }
+        self.replies.deliver(&mut out);
+        if self.flushing || self.health.stopped().is_some() {
+            return;
+        }
+        self.history.sync();
+        if let Some(flush) = self.freeze()
+            && let Err(error) = flush.run()
+        {
+            tracing::warn!(%error, "the last flush failed; the log has everything, the next start replays it");
+        }
+    }
+}
+
+/// Config shared by all leaders on this node: retry policy and DSN settings. At startup, leaders
+/// wait until it arrives.
+impl StateThread {
+    /// Applies config changes. They affect future decisions only.
+    fn apply_config_changes(&mut self) {
+        // Check the DSN settings first: the sender publishes the retry policy before them.
+        let has_config = self.config_wait.is_some() && self.report_settings.borrow().is_some();
+        self.update_retry_policy();
+        self.update_report_settings();
+        let Some(untold) = &mut self.config_wait else {
+            return;
+        };
+        let leads = self.shards.values().any(|shard| shard.leader.is_some());
+        if untold.is_over(has_config, leads, Instant::now()) {
+            self.config_wait = None;
+            self.start_waiting_leaders();
+        }
+    }
+
+    fn update_retry_policy(&mut self) {
+        // If the sender is gone, keep the last value.
+        if !self.retry.has_changed().unwrap_or(false) {
+            return;
+        }
+        let retry = *self.retry.borrow_and_update();
+        if let Err(error) = retry.validate() {
+            tracing::error!(%error, "the declared retry times are not valid; keeping the previous ones");
+            return;
+        }
+        self.policy.retry = retry;
+        let leaders = self.shards.values_mut().filter_map(|s| s.leader.as_mut());
+        leaders.for_each(|leader| leader.set_retry(retry));
+    }
+
+    fn update_report_settings(&mut self) {
+        if !self.report_settings.has_changed().unwrap_or(false) {
+            return;
+        }
+        let Some(report_settings) = self.report_settings.borrow_and_update().clone() else {
+            return;
+        };
+        self.policy.reports = report_settings.clone();
+        let leaders = self.shards.values_mut().filter_map(|s| s.leader.as_mut());
+        leaders.for_each(|leader| leader.set_report_settings(report_settings.clone()));
+    }
+
+    /// Starts the leaders that were waiting for config.
+    fn start_waiting_leaders(&mut self) {
+        let mut outs = Vec::new();
+        for (group, shard) in &mut self.shards {
+            let Some(leader) = &mut shard.leader else {
+                continue;
+            };
+            let applied = shard.rows.applied().1;
+            let mut out = LeaderOutput::default();
+            let mut cx = LeaderContext {
+                rows: &mut shard.rows,
+                streams: &mut self.streams,
+                bodies: &mut self.bodies,
+                now: Instant::now(),
+                out: &mut out,
+            };
+            leader.policy_ready(applied, &mut cx);
+            outs.push((*group, out));
+        }
+        for (group, out) in outs {
+            self.dispatch_output(group, out);
+        }
+    }
+}
+
+/// The state thread's part of the Records service. Pages are only prepared here; the service reads
+/// them.
+impl StateThread {
+    fn records_call(&mut self, group: u32, call: RecordsCall) {
+        let Some(shard) = self.shards.get_mut(&group) else {
+            return;
+        };
+        let Some(leader) = shard.leader.as_mut().filter(|leader| leader.is_ready()) else {
+            return;
+        };
+        let clock = RecordClock {
+            time: leader.time(Instant::now()),
+            offset: leader.clock_offset(),
+        };
+        match call {
+            RecordsCall::Write(batch, quota, reply) => {
+                if let Some(tenant) = batch.tenant_over_quota(&mut shard.rows, quota) {
+                    let _ = reply.send(list_is_full(&tenant));
+                    return;
+                }
+                let full = self.directory.majority_full(group);
+                let request = self.replies.add(Reply::Records(reply));
+                self.with_leader(group, |leader, cx| {
+                    leader.write_records(batch, request, full, cx)
+                });
+            }
+            RecordsCall::Get(keys, reply) => {
+                let found = keys.into_iter().filter_map(|key| {
+                    let record = shard.rows.records().get(&key)?;
+                    clock.present(key, &record)
+                });
+                let found = found.collect();
+                // An unreadable row must not be reported as absent.
+                if shard.rows.error().is_none() {
+                    let _ = reply.send(found);
+                }
+            }
+            RecordsCall::Scan(page, reply) => {
+                let (rows, limit) = (&shard.rows, page.limit as usize);
+                let scan = self
+                    .store
+                    .scan_records(rows, &page.prefix, &page.after, limit);
+                let _ = reply.send((scan, rows.applied().0, clock));
+            }
+            RecordsCall::Subscribe(reply) => {
+                let _ = reply.send(shard.record_feed.subscribe());
+            }
+        }
+    }
+}
+
+/// Creates and removes this node's replicas as directed by the control group.
+impl StateThread {
+    /// Applies the control group leader's placement orders. They are resent periodically, so they
+    /// are not stored.
+    fn apply_orders(&mut self, orders: Vec<GroupOrder>) {
+        let own = self.directory.own();
+        let mut plans = Vec::new();
+        for order in orders {
+            let hosted = self.replica(order.group).map(|replica| HostedReplica {
+                peer: peer_of(own, replica),
+                created_at_version: self.placement_versions.get(&replica).copied().unwrap_or(0),
+                leaving: self.leaving.contains(&order.group),
+            });
+            match replica_change(own, &order, hosted, &self.removed_replicas) {
+                Some(ReplicaChange::Create(peer)) => self.create(peer, &order),
+                Some(ReplicaChange::Destroy(peer)) => self.destroy(order.group, peer),
+                None => {}
+            }
+            if self.local_peer_id(order.group).is_some() {
+                plans.push((order.group, plan(&order.placement)));
+            }
+        }
+        self.mailboxes.raft.put(RaftEvent::Plans(plans));
+    }
+
+    /// Returns the log group ID of this node's replica of a group.
+    fn replica(&self, group: u32) -> Option<u32> {
+        match group {
+            queue::control::CONTROL_GROUP => Some(self.control.as_ref()?.replica()),
+            _ => Some(self.shards.get(&group)?.rows.group()),
+        }
+    }
+
+    /// The peer id of this node's replica of a group.
+    fn local_peer_id(&self, group: u32) -> Option<u64> {
+        let replica = self.replica(group)?;
+        Some(peer_of(self.directory.own(), replica))
+    }
+
+    fn create(&mut self, peer: u64, order: &GroupOrder) {
+        let group = order.group;
+        let first = Placement {
+            voters: order.first.iter().copied().collect(),
+            ..Placement::default()
+        };
+        match self.create_empty_replica(group, peer, &first, order.placement.version) {
+            Ok(made) => {
+                tracing::info!(group, peer, "this node is given a replica");
+                self.mailboxes.raft.send(RaftEvent::Create(Box::new(made)));
+            }
+            Err(Error::Store(error)) => {
+                self.store_failed(
+                    &format!("a replica of group {group} cannot be made"),
+                    &error,
+                );
+            }
+            Err(error) => {
+                self.health.stop_permanently(&format!(
+                    "a replica of group {group} cannot be made: {error}"
+                ));
+                self.mailboxes.raft.send(RaftEvent::Stop);
+            }
+        }
+    }
+
+    /// Creates an empty replica with the group's initial membership, in case it replays the log
+    /// from the start. A snapshot carries its own membership.
+    fn create_empty_replica(
+        &mut self,
+        group: u32,
+        peer: u64,
+        first: &Placement,
+        version: u64,
+    ) -> Result<Group, Error> {
+        let replica = log_group(group, peer);
+        let members = initial_membership(first);
+        let row = replica::wire::members::to_bytes(&members);
+        self.store.create(replica, &row, version)?;
+        self.placement_versions.insert(replica, version);
+        let rows = self.store.group(replica)?;
+        let voters = members.voters.iter().map(|peer| node_of(*peer)).collect();
+        self.directory.set_voters(group, voters);
+        let mut config = GroupConfig::new(group, peer, members);
+        config.log_group = replica;
+        config.limits.silent_ticks = self.silent_ticks;
+        config.carries_mail = replica::wire::log::carries_mail;
+        let log = GroupLog::new(self.budget.clone());
+        let made = Group::new(config, log, HardState::default(), 0)?;
+        if group == queue::control::CONTROL_GROUP {
+            let control = Control::new(rows, self.control_settings.clone());
+            self.control = Some(control.map_err(|e| Error::Recovered(e.to_string()))?);
+        } else {
+            self.history.host(group - 1, 0);
+            self.shards.insert(group, Shard::new(rows));
+        }
+        Ok(made)
+    }
+
+    fn destroy(&mut self, group: u32, peer: u64) {
+        if self.leaving.insert(group) {
+            self.mailboxes.raft.send(RaftEvent::Destroy { group, peer });
+        }
+    }
+
+    /// Cancels the removal of a replica that a leader still depends on.
+    fn cancel_removal(&mut self, group: u32) {
+        self.leaving.remove(&group);
+        tracing::debug!(
+            group,
+            "a replica that should go stays while a leader speaks to it"
+        );
+    }
+
+    /// Finishes removing a replica after the Raft thread has dropped it. It produces no more events
+    /// and must never be recreated.
+    fn finish_removal(&mut self, group: u32, peer: u64) {
+        if self.local_peer_id(group) != Some(peer) {
+            self.leaving.remove(&group);
+            return;
+        }
+        match self.installing.remove(&group) {
+            // A snapshot install is running. Finish the removal when it ends, and create no
+            // replacement until then.
+            Some(None) => {
+                self.installing.insert(group, None);
+                self.removed_during_install.insert(group, peer);
+                return;
+            }
+            Some(Some(made)) => self.snapshots.discard(group, made.id),
+            None => {}
+        }
+        tracing::info!(
+            group,
+            peer,
+            "this node gave up a replica: it is no member any more"
+        );
+        self.leaving.remove(&group);
+        let replica = log_group(group, peer);
+        if let Err(error) = self.store.mark_removed(replica) {
+            self.store_failed(
+                &format!("the replica of group {group} cannot be given up"),
+                &error,
+            );
+            return;
+        }
+        if group == queue::control::CONTROL_GROUP {
+            self.control = None;
+        } else {
+            self.end_leader(group);
+            self.history.retire(group - 1);
+            self.shards.remove(&group);
+        }
+        self.placement_versions.remove(&replica);
+        self.removed_replicas.insert(replica);
+        self.to_sweep.insert(replica);
+        let _ = self.log.send(LogEvent::ReplicaRemoved(replica));
+    }
+
+    /// Deletes the rows of removed replicas on a helper thread, unless a flush or snapshot install
+    /// may still write them.
+    fn sweep_if_due(&mut self) {
+        if self.flushing
+            || self.sweeping
+            || !self.installing.is_empty()
+            || self.health.stopped().is_some()
+        {
+            return;
+        }
+        let Some(replica) = self.to_sweep.pop_first() else {
+            return;
+        };
+        let sweep = self.store.sweep(replica);
+        self.publish_durable_state();
+        self.sweeping = true;
+        let state = self.mailboxes.state.clone();
+        let spawned = self.helpers.spawn("sweep", move |helper| {
+            let _ = state.send(StateEvent::Swept(sweep.run(|| helper.should_stop())));
+        });
+        if let Err(error) = spawned {
+            // The next start sweeps them.
+            tracing::warn!(%error, "cannot start a thread to delete the rows of a removed replica");
+            self.sweeping = false;
+        }
+    }
+
+    fn swept(&mut self, result: Result<usize, replica::state::StoreError>) {
+        self.sweeping = false;
+        match result {
+            Ok(rows) => tracing::debug!(rows, "deleted the rows of a removed replica"),
+            Err(error) => tracing::warn!(
+                %error,
+                "cannot delete the rows of a removed replica; retrying at the next start"
+            ),
+        }
+    }
+
+    fn members_call(&mut self, call: MembersCall) {
+        let leader = self.directory.leader_address(queue::control::CONTROL_GROUP);
+        let Some(control) = &mut self.control else {
+            return not_leader(call, &leader);
+        };
+        let proposal = control.call(call, &leader, std::time::Instant::now());
+        self.propose_control(proposal.into_iter().collect());
+    }
+
+    fn put_call(&mut self, call: PutCall) {
+        let leader = self.directory.leader_address(queue::control::CONTROL_GROUP);
+        let proposal = match &mut self.control {
+            Some(control) => control.put(call, leader),
+            None => {
+                redirect_put(call, leader);
+                None
+            }
+        };
+        self.propose_control(proposal.into_iter().collect());
+    }
+
+    fn propose_control(&self, proposals: Vec<replica::node::Proposal>) {
+        if !proposals.is_empty() {
+            self.mailboxes.raft.send(RaftEvent::Propose {
+                group: queue::control::CONTROL_GROUP,
+                proposals,
+                replies: Vec::new(),
+            });
+        }
+    }
+}
+
+/// Updates the locations of bodies copied by the collector. This happens only on the thread that
+/// applies entries, so a settle between copy and update wins: the row is gone and the copy is
+/// garbage.
+impl StateThread {
+    fn relocate(&mut self, moves: MoveBatch, flush_now: bool) {
+        for it in moves.moves {
+            self.move_row(it.replica, it.index, it.from, it.to);
+        }
+        self.moved.waiting.push(moves.pin);
+        self.moved.last = moves.number;
+        if flush_now {
+            self.next_flush = Instant::now();
+        }
+    }
+
+    /// Updates a body's location. Does nothing if the body was settled or moved meanwhile, the
+    /// replica was removed, or a snapshot (which has its own copy) is replacing the group's rows.
+    /// The pin is released with the next full flush either way.
+    fn move_row(&mut self, replica: u32, index: u64, from: Location, to: Location) {
+        let group = group_of(replica);
+        if self.installing.contains_key(&group) || self.replica(group) != Some(replica) {
+            return;
+        }
+        if let Some(shard) = self.shards.get_mut(&group) {
+            shard.rows.relocate(index, from, to);
+        } else if let Some(control) = &mut self.control {
+            control.rows().relocate(index, from, to);
+        }
+    }
+}
+
+/// Snapshot handling on the state thread: exports durable state and switches to installed rows.
+impl StateThread {
+    fn snapshot(&mut self, group: u32, work: SnapshotWork) {
+        match work {
+            SnapshotWork::Make { to } => {
+                let made = self.make_snapshot(group, to).unwrap_or_else(|error| {
+                    tracing::error!(group, %error, "no snapshot can be made");
+                    None
+                });
+                let input = SnapshotInput::Made { to, made };
+                self.mailboxes
+                    .raft
+                    .send(RaftEvent::Snapshot { group, input });
+            }
+            SnapshotWork::Install(made) => {
+                self.installing.insert(group, Some(made));
+                self.begin_installs();
+            }
+            SnapshotWork::Installed(made, outcome) => self.installed(group, &made, *outcome),
+        }
+    }
+
+    /// Creates a snapshot from the last durable flush. The log is never truncated past that flush,
+    /// so it is always recent enough. A member added since then must wait for the next flush.
+    fn make_snapshot(&mut self, group: u32, to: u64) -> Result<Option<SnapshotMeta>, StoreError> {
+        if !self.snapshots.can_create() {
+            return Ok(None);
+        }
+        let Some(replica) = self.replica(group) else {
+            return Ok(None);
+        };
+        let Some(export) = self.store.export(replica)? else {
+            return Ok(None);
+        };
+        let members = replica::wire::members::from_bytes(&export.conf_state)
+            .map_err(|e| StoreError::Fatal(format!("group {group}: its members: {e}")))?;
+        if !contains(&members, to) {
+            return Ok(None);
+        }
+        let made = SnapshotMeta {
+            id: rand::random(),
+            index: export.applied.0,
+            term: export.applied.1,
+            members,
+            body_bytes: export.body_bytes,
+        };
+        self.snapshots.register_outgoing(made.id, export);
+        Ok(Some(made))
+    }
+
+    /// Starts pending installs. A running flush would overwrite the new rows, so installs start
+    /// between flushes and their groups are not flushed until they finish.
+    fn begin_installs(&mut self) {
+        if self.flushing || self.health.stopped().is_some() {
+            return;
+        }
+        let begin: Vec<_> = self
+            .installing
+            .iter_mut()
+            .filter_map(|(group, made)| Some((*group, made.take()?)))
+            .collect();
+        for (group, made) in begin {
+            let Some(replica) = self.replica(group) else {
+                self.installing.remove(&group);
+                self.snapshots.discard(group, made.id);
+                continue;
+            };
+            let (hub, importer) = (self.snapshots.clone(), self.store.importer());
+            let (log, state) = (self.log.clone(), self.mailboxes.state.clone());
+            let spawned = self.helpers.spawn("install", move |helper| {
+                let outcome =
+                    snapshots::install(hub.staging(), helper, replica, &made, &importer, &log);
+                let work = SnapshotWork::Installed(made, Box::new(outcome));
+                let _ = state.send(StateEvent::Snapshot { group, work });
+            });
+            if let Err(error) = spawned {
+                self.reopen(&format!("no thread to install a snapshot: {error}"));
+            }
+        }
+    }
+
+    fn installed(
+        &mut self,
+        group: u32,
+        made: &SnapshotMeta,
+        outcome: Result<CompletedImport, InstallError>,
+    ) {
+        self.installing.remove(&group);
+        if let Some(peer) = self.removed_during_install.remove(&group) {
+            if let Ok(switched) = outcome {
+                // Register the installed rows so that the removal finds them.
+                self.store.finish_import(switched);
+            }
+            self.snapshots.discard(group, made.id);
+            self.finish_removal(group, peer);
+            let _ = self.log.send(LogEvent::Unpin(vec![made.id]));
+            return;
+        }
+        let replaced = match outcome {
+            Ok(switched) => {
+                let replica = switched.replica();
+                self.store.finish_import(switched);
+                self.store.group(replica)
+            }
+            Err(InstallError::Ends) => return,
+            Err(InstallError::Store(error)) => Err(error),
+            // Raft has the snapshot in memory but the disk has the old state. Reopen to continue
+            // from the disk state.
+            Err(other) => return self.reopen(&format!("group {group}: {other}")),
+        };
+        match replaced {
+            Ok(rows) => self.replace(group, rows, made.index),
+            Err(error) => {
+                self.store_failed(&format!("group {group}: a snapshot"), &error);
+                return;
+            }
+        }
+        tracing::info!(group, index = made.index, "a snapshot is installed");
+        metrics::counter!("postroad_snapshots_total", "outcome" => "installed").increment(1);
+        // Publish live segments before unpinning, so that new segments are never recycled.
+        self.publish_durable_state();
+        let _ = self.log.send(LogEvent::Unpin(vec![made.id]));
+        self.snapshots.discard(group, made.id);
+        let input = SnapshotInput::Installed { index: made.index };
+        self.mailboxes
+            .raft
+            .send(RaftEvent::Snapshot { group, input });
+        self.start_cleanup();
+    }
+
+    fn replace(&mut self, group: u32, rows: GroupState, index: u64) {
+        if group != queue::control::CONTROL_GROUP {
+            let known = check_version(group, &rows, self.supported_version);
+            self.end_leader(group);
+            self.history.host(group - 1, index);
+            self.shards.insert(group, Shard::new(rows));
+            if let Err(error) = known {
+                // The rows are durable, so a binary that supports the version can continue with
+                // them.
+                self.health.stop_permanently(&error.to_string());
+                self.mailboxes.raft.send(RaftEvent::Stop);
+            }
+            return;
+        }
+        self.control_conf.retain(|of, _| *of > index);
+        let Some(control) = &mut self.control else {
+            return;
+        };
+        if let Err(error) = control.replace(rows, &self.directory) {
+            self.health.stop_permanently(&format!(
+                "the control group's state in a snapshot cannot be understood: {error}; run the version of postroad that \
+                 the other replicas run"
+            ));
+            self.mailboxes.raft.send(RaftEvent::Stop);
+        }
+    }
+
+    fn reopen(&self, reason: &str) {
+        self.health.reopen(reason);
+        self.mailboxes.raft.send(RaftEvent::Stop);
+    }
+
+    /// Deletes rows replaced by snapshots, on a thread started while no install is running. Only
+    /// one cleaner may run at a time: cleaned slots are reused, and a second cleaner could delete
+    /// their new contents.
+    fn start_cleanup(&mut self) {
+        self.to_clean = true;
+        if !self.installing.is_empty() || self.cleaning {
+            return;
+        }
+        let cleaner = match Cleaner::new(&self.store, self.helpers.closing()) {
+            Ok(cleaner) => cleaner,
+            Err(error) => {
+                return tracing::warn!(%error, "cannot delete the rows that a snapshot replaced; retrying at the next start");
+            }
+        };
+        let state = self.mailboxes.state.clone();
+        let spawned = self.helpers.spawn("clean", move |_| {
+            let _ = state.send(StateEvent::Cleaned(cleaner.run()));
+        });
+        // Without it the garbage waits for the next start.
+        (self.cleaning, self.to_clean) = (spawned.is_ok(), false);
+    }
+
+    fn cleanup_finished(&mut self, result: Result<(), replica::state::StoreError>) {
+        self.cleaning = false;
+        match result {
+            Ok(()) if self.to_clean => self.start_cleanup(),
+            Ok(()) => {}
+            Err(error) => {
+                tracing::warn!(%error, "cannot delete the rows that a snapshot replaced; retrying at the next start");
+            }
+        }
+    }
+}
+
+/// Tracks the startup wait for config.
+#[derive(Debug, Default)]
+pub struct ConfigWait {
+    /// The deadline, or `None` until the node first leads. After a power failure the other nodes
+    /// may start minutes later, and no config can arrive before then.
+    until: Option<Instant>,
+}
+
+impl ConfigWait {
+    /// Returns whether the config has arrived, or the timeout has elapsed since the node first
+    /// became a leader.
+    fn is_over(&mut self, has_config: bool, leads: bool, now: Instant) -> bool {
+        if leads {
+            self.until.get_or_insert(now + CONFIG_WAIT_TIMEOUT);
+        }
+        has_config || self.until.is_some_and(|until| now >= until)
+    }
+}
+
+/// Sends a shard's changed keys to its watchers. Dropping it ends their watches.
+#[derive(Default)]
+pub struct RecordFeed(Option<broadcast::Sender<RecordsChanged>>);
+
+impl RecordFeed {
+    /// Publishes the changes made by the entry at `index`.
+    pub fn publish(&self, index: u64, effects: &[Effect]) {
+        let Some(feed) = &self.0 else { return };
+        for effect in effects {
+            if let Effect::Records { changes, .. } = effect
+                && !(changes.added.is_empty() && changes.removed.is_empty())
+            {
+                let _ = feed.send((index, Arc::new(changes.clone())));
+            }
+        }
+    }
+
+    fn subscribe(&mut self) -> broadcast::Receiver<RecordsChanged> {
+        let new = || broadcast::Sender::new(WATCH_LAG_MAX);
+        self.0.get_or_insert_with(new).subscribe()
+    }
+}
+
+/// Body relocations that are not yet durable.
+pub struct PendingRelocations {
+    collect: Sender<CollectEvent>,
+    /// Segment pins of relocations since the last freeze.
+    waiting: Vec<u64>,
+    /// Segment pins of relocations in the current flush.
+    flushing: Vec<u64>,
+    /// Sequence number of the latest relocation batch. `frozen` is the latest one included in a
+    /// flush.
+    last: u64,
+    frozen: u64,
+}
+
+impl PendingRelocations {
+    /// Creates an empty tracker.
+    pub fn new(collect: Sender<CollectEvent>) -> PendingRelocations {
+        PendingRelocations {
+            collect,
+            waiting: Vec::new(),
+            flushing: Vec::new(),
+            last: 0,
+            frozen: 0,
+        }
+    }
+
+    /// Assigns pending relocations to the flush that is starting.
+    ///
+    /// Must not be called while a snapshot install excludes a group from flushes. Its relocations
+    /// would count as durable, and if the install failed, a later flush would reference unpinned
+    /// copies.
+    fn freeze(&mut self) {
+        self.flushing.append(&mut self.waiting);
+        self.frozen = self.last;
+    }
+
+    /// Releases the pins after a durable flush. The log thread must already have received the new
+    /// live set.
+    fn durable(&mut self, log: &Sender<LogEvent>, live: BTreeMap<u64, SegmentLiveData>) {
+        if !self.flushing.is_empty() {
+            let _ = log.send(LogEvent::Unpin(std::mem::take(&mut self.flushing)));
+        }
+        let moves = self.frozen;
+        let _ = self.collect.send(CollectEvent::Durable { moves, live });
+    }
+}
+
 /// Checks that this binary supports the group's state machine version.
 fn check_version(group: u32, rows: &GroupState, supported_version: u32) -> Result<(), Error> {
     let in_force = queue::Rows::shard(rows).version_in_force();
@@ -417,4 +1717,110 @@ fn slept_ms() -> u64 {
 #[cfg(not(target_os = "linux"))]
 fn slept_ms() -> u64 {
     0
+}
+
+/// Tracks which bodies are live in which segment. This is local to the replica, so it is outside
+/// the state machine.
+pub fn track_body_locations(
+    rows: &mut GroupState,
+    index: u64,
+    location: Option<Location>,
+    effects: &[Effect],
+) {
+    for effect in effects {
+        match effect {
+            Effect::BodyKept(extent) if extent.index == index => {
+                if let Some(location) = location {
+                    rows.body_kept(*extent, location);
+                }
+            }
+            Effect::BodyKept(extent) => {
+                if let Some(location) = rows.locate(extent.index) {
+                    rows.body_kept(*extent, location);
+                }
+            }
+            Effect::BodyDropped(extent) => rows.body_dropped(*extent),
+            _ => {}
+        }
+    }
+}
+
+fn stop_or_reopen(health: &Health, what: &str, error: &StoreError) -> bool {
+    let reason = format!("{what}: {error}");
+    match error {
+        StoreError::NoSpace(_) => health.reopen(&reason),
+        _ => health.stop_permanently(&reason),
+    }
+    matches!(error, StoreError::NoSpace(_))
+}
+
+fn list_is_full(tenant: &str) -> v1::WriteRecordsResponse {
+    v1::WriteRecordsResponse {
+        outcome: v1::WriteRecordsOutcome::Full.into(),
+        text: format!(
+            "the suppression list of tenant {tenant} has reached its limit of {} MiB; remove entries first",
+            queue::LIST_BYTES_MAX >> 20
+        ),
+        ..Default::default()
+    }
+}
+
+fn plan(placement: &Placement) -> Plan {
+    let voters: BTreeSet<u64> = placement.voters.clone();
+    let leader = placement.peer_on(placement.leader).unwrap_or(0);
+    Plan {
+        version: placement.version,
+        voters,
+        leader,
+    }
+}
+
+fn contains(members: &Membership, peer: u64) -> bool {
+    let all = [&members.voters, &members.learners, &members.voters_outgoing];
+    all.into_iter().any(|peers| peers.contains(&peer))
+}
+
+#[cfg(test)]
+mod flush_tests {
+    use super::*;
+
+    /// A full disk while adding or removing a replica must not stop the node permanently.
+    #[test]
+    fn store_reopens_after_no_space_but_not_after_fatal_error() {
+        let (full, failed) = (Health::new(), Health::new());
+        assert!(stop_or_reopen(
+            &full,
+            "a replica of group 3 cannot be made",
+            &StoreError::NoSpace("no space left on device".to_owned())
+        ));
+        assert!(full.wants_reopen());
+        let reason = full.stopped().expect("it closes");
+        assert!(reason.contains("a replica of group 3"), "{reason}");
+        let error = StoreError::Fatal("input/output error".to_owned());
+        assert!(!stop_or_reopen(
+            &failed,
+            "a replica is not given up",
+            &error
+        ));
+        assert!(failed.stopped().is_some() && !failed.wants_reopen());
+    }
+}
+
+#[cfg(test)]
+mod declared_tests {
+    use super::*;
+
+    /// The timeout must not expire before the other nodes start, or the first mail would use the
+    /// default retry policy.
+    #[test]
+    fn config_wait_starts_when_node_first_leads() {
+        let (mut untold, begun) = (ConfigWait::default(), Instant::now());
+        let late = begun + 60 * CONFIG_WAIT_TIMEOUT;
+        assert!(!untold.is_over(false, false, late));
+        assert!(!untold.is_over(false, true, late));
+        assert!(untold.is_over(true, true, late));
+        // Regaining leadership does not restart the wait.
+        assert!(!untold.is_over(false, false, late + CONFIG_WAIT_TIMEOUT / 2));
+        assert!(untold.is_over(false, true, late + CONFIG_WAIT_TIMEOUT));
+    }
 }
