@@ -1,9 +1,9 @@
 //! Builds the status conditions (`metav1.Condition`) of an object.
 
 use jiff::Timestamp;
+use resource::ConditionStatus::{False, True};
 use resource::{Condition, ConditionStatus};
 
-mod summary;
 mod table;
 
 pub use table::Reason;
@@ -14,6 +14,22 @@ use table::{REASONS, TYPES};
 const MESSAGE_BYTES_MAX: usize = 8192;
 /// Suffix of truncated text.
 const ELLIPSIS: &str = "…";
+
+/// Reasons that need human action. Others may be transient: resources are applied in any order, and
+/// quotas free up.
+const STALLED: [Reason; 10] = [
+    Reason::ContainerNotCreated,
+    Reason::CrashLoop,
+    Reason::ImageNotLoaded,
+    Reason::ImagePullFailed,
+    Reason::Invalid,
+    Reason::QueuePoolConflict,
+    Reason::RolloutStalled,
+    Reason::Unschedulable,
+    Reason::VolumeCannotGrow,
+    Reason::VolumeNotBound,
+];
+const PROGRESSING: [Reason; 3] = [Reason::Working, Reason::PodsNotReady, Reason::NotItsTurn];
 
 impl Reason {
     /// Returns the reason as written in the status.
@@ -51,9 +67,10 @@ impl<'a> Conditions<'a> {
         reason: Reason,
         message: impl Into<String>,
     ) {
-        let status = match is_true_now {
-            true => ConditionStatus::True,
-            false => ConditionStatus::False,
+        let status = if is_true_now {
+            ConditionStatus::True
+        } else {
+            ConditionStatus::False
         };
         self.put(type_, status, reason.text(), message.into());
     }
@@ -136,6 +153,42 @@ impl<'a> Conditions<'a> {
         }
         self.after.sort_by(|a, b| a.type_.cmp(&b.type_));
         self.after
+    }
+
+    /// Sets `Reconciling` and `Stalled`, and `Progressing` and `Degraded` unless the caller did.
+    /// Call it after `Ready` is final. kstatus, which Helm 4 and Flux use for waiting, reads the
+    /// first two.
+    pub fn summarize(&mut self) {
+        // Only a paused pool leaves `Ready` unset. The previous value is still valid for the same
+        // generation.
+        let previous =
+            find(self.before, "Ready").filter(|old| old.observed_generation == self.generation);
+        let Some(ready) = find(&self.after, "Ready").or(previous).cloned() else {
+            let text = "the RelayCluster is paused, so this spec is not applied";
+            self.set("Ready", false, Reason::Paused, text);
+            return self.summarize();
+        };
+        let is = |reasons: &[Reason]| reasons.iter().any(|one| one.text() == ready.reason);
+        let stalled = is(&STALLED);
+        let failed = stalled || is(&[Reason::Rejected]);
+        for (type_, holds, overrides) in [
+            ("Stalled", stalled, true),
+            ("Reconciling", ready.status != True && !stalled, true),
+            ("Progressing", is(&PROGRESSING), false),
+            ("Degraded", failed, failed),
+        ] {
+            if overrides || find(&self.after, type_).is_none() {
+                let status = if holds { True } else { False };
+                self.put(type_, status, ready.reason.clone(), ready.message.clone());
+            }
+        }
+    }
+
+    /// Sets a condition with the reason and message of a pool's condition.
+    pub fn inherit(&mut self, type_: &str, holds: bool, pool: &str, from: &resource::Condition) {
+        let status = if holds { True } else { False };
+        let message = format!("{pool}: {}", from.message);
+        self.put(type_, status, from.reason.clone(), message);
     }
 }
 
@@ -235,5 +288,37 @@ mod tests {
         assert_eq!(sanitize("12345678", 8), "12345678");
         assert_eq!(sanitize("123456789", 8), "12345…");
         assert_eq!(sanitize("12\u{1F4EE}\u{1F4EE}", 8), "12…");
+    }
+
+    #[test]
+    fn only_reasons_needing_human_action_set_stalled() {
+        for (reason, expected) in [
+            (Reason::AsDeclared, ""),
+            (Reason::Working, "Reconciling Progressing"),
+            (Reason::ClusterNotFound, "Reconciling"),
+            (Reason::OutsideMaintenanceWindow, "Reconciling"),
+            (Reason::Rejected, "Reconciling Degraded"),
+            (Reason::Invalid, "Stalled Degraded"),
+        ] {
+            let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+            conditions.set("Ready", reason == Reason::AsDeclared, reason, "why");
+            conditions.summarize();
+            let mut holding = vec!["Stalled", "Reconciling", "Progressing", "Degraded"];
+            holding.retain(|type_| conditions.is(type_));
+            assert_eq!(holding.join(" "), expected, "{reason:?}");
+        }
+    }
+
+    #[test]
+    fn a_paused_pool_stays_ready_until_its_spec_changes() {
+        let mut first = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+        first.set("Ready", true, Reason::AsDeclared, "why");
+        let first = first.finish(&[]);
+        for (generation, waits) in [(1, false), (2, true)] {
+            let mut next = Conditions::new(&first, Some(generation), Timestamp::UNIX_EPOCH);
+            next.summarize();
+            assert_eq!(next.is("Reconciling"), waits);
+            assert_eq!(next.is_not("Ready"), waits);
+        }
     }
 }

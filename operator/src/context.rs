@@ -118,14 +118,15 @@ impl Context {
         if let Some(known) = known.get(resolvers) {
             return Ok(known.clone());
         }
-        let parsed: Result<Vec<SocketAddr>, String> = resolvers
+        let parsed: Result<Vec<SocketAddr>, _> = resolvers
             .iter()
             .map(|text| resource::parse_resolver(text))
             .collect();
-        let parsed = parsed.map_err(Error::Refused)?;
-        let made = match parsed.is_empty() {
-            true => Ok(AuthoritativeResolver::system()),
-            false => AuthoritativeResolver::with_name_servers(&parsed),
+        let parsed = parsed.map_err(|error| Error::Refused(error.to_string()))?;
+        let made = if parsed.is_empty() {
+            Ok(AuthoritativeResolver::system())
+        } else {
+            AuthoritativeResolver::with_name_servers(&parsed)
         };
         let made = made.map_err(|error| Error::Dns(error.to_string()))?;
         let made = Arc::new(made.restricted_to(may_be_name_server));

@@ -174,9 +174,10 @@ async fn verify_ownership(
         let (namespace, _) = namespace_and_name(domain)?;
         let value = challenge(id.as_bytes(), namespace, &domain.spec.domain);
         let name = format!("{CHALLENGE_LABEL}.{}", apex(&domain.spec.domain));
-        let (state, observed) = match was_verified {
-            true => (DnsState::Present, Vec::new()),
-            false => check_ownership_record(context, cluster, &name, &value).await?,
+        let (state, observed) = if was_verified {
+            (DnsState::Present, Vec::new())
+        } else {
+            check_ownership_record(context, cluster, &name, &value).await?
         };
         match state {
             DnsState::Present => conditions.set(

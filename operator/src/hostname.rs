@@ -27,9 +27,10 @@ pub fn hostname_condition(
         let pool = pool.spec.egress.hostname.as_deref();
         !HostnameCandidates { pool, ..names }.decide().qualified
     });
-    let hello = match unnamed {
-        true => "EHLO says the address of a pod, for which some servers refuse mail, and ",
-        false => "",
+    let hello = if unnamed {
+        "EHLO says the address of a pod, for which some servers refuse mail, and "
+    } else {
+        ""
     };
     let text = format!(
         "the relay has no name that other servers know: {hello}delivery reports come from a domain of the tenant whose mail they are \

@@ -146,16 +146,15 @@ async fn run(settings: Run) -> anyhow::Result<()> {
     let recorder = Recorder::new(client.clone(), reporter);
     let work = async {
         tokio::select! {
-            () = stop.cancelled() => Ok(()),
-            won = lease::wait_for_leadership(&mut leads) => match won {
-                true => {
-                    let with = |index| Context::new(client.clone(), settings.node_image, settings.node_architectures, settings.test_clock, recorder, settings.state, index);
-                    controllers::run(client.clone(), with, settings.watch_namespace, stop.clone()).await
+                    () = stop.cancelled() => Ok(()),
+                    won = lease::wait_for_leadership(&mut leads) => if won {
+        let with = |index| Context::new(client.clone(), settings.node_image, settings.node_architectures, settings.test_clock, recorder, settings.state, index);
+                            controllers::run(client.clone(), with, settings.watch_namespace, stop.clone()).await
+        } else {
+        // The election ended before it was won. Its task reports the cause.
+        Ok(())
+        },
                 }
-                // The election ended before it was won. Its task reports the cause.
-                false => Ok(()),
-            },
-        }
     };
     tokio::select! {
         outcome = work => outcome?,

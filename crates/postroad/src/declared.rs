@@ -316,7 +316,7 @@ impl ReceivedConfig {
             match document.key.parse::<DocumentKey>() {
                 // Copy the body, because a slice would keep the whole frame alive.
                 Ok(key) => drop(upserts.insert(key, Bytes::copy_from_slice(&document.body))),
-                Err(fault) => drop(self.unknown.insert(document.key, fault)),
+                Err(fault) => drop(self.unknown.insert(document.key, fault.to_string())),
             }
         }
         for key in news.deletes {

@@ -136,7 +136,7 @@ fn certificate(dir: &Path) -> Result<Option<CertificateBody>, SecretError> {
     let found = CertificateBody::read(certificate.as_deref(), key.as_deref());
     found.map_err(|why| SecretError::Content {
         path: dir.into(),
-        why,
+        why: why.to_string(),
     })
 }
 
@@ -147,7 +147,10 @@ fn sink_secrets(dir: PathBuf) -> Result<SinkSecrets, SecretError> {
     let [current, next, ca] = SinkSecrets::FILES.map(read);
     let (current, next, ca) = (current?, next?, ca?);
     let found = SinkSecrets::read([current.as_deref(), next.as_deref(), ca.as_deref()]);
-    found.map_err(|why| SecretError::Content { path: dir, why })
+    found.map_err(|why| SecretError::Content {
+        path: dir,
+        why: why.to_string(),
+    })
 }
 
 fn ca_bundle(dir: PathBuf) -> Result<CaBundle, SecretError> {

@@ -1,6 +1,7 @@
 //! A CA and its key, either generated or imported from a user's Secret.
 
 use std::collections::BTreeMap;
+use std::error::Error;
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
@@ -35,6 +36,53 @@ impl fmt::Debug for Ca {
     }
 }
 
+/// Why a user's CA cannot be imported.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportError {
+    /// The Secret has no pair of certificate and key.
+    #[error("it needs tls.crt and tls.key, or ca.crt and ca.key")]
+    MissingEntries,
+    /// The certificate or key cannot be parsed.
+    #[error("{entry}: {error}")]
+    Unparsable {
+        /// The entry's name in the Secret.
+        entry: &'static str,
+        /// The parser's error.
+        error: keys::KeyError,
+    },
+    /// The key in this entry has an unsupported type or size.
+    #[error("{0} cannot sign; use ECDSA, Ed25519, or RSA with at least 2048 bits")]
+    UnsupportedKey(&'static str),
+    /// No certificate in the chain matches the key.
+    #[error("{key} belongs to no certificate in {chain}; store the CA's own key")]
+    KeyMismatch {
+        /// The key's entry.
+        key: &'static str,
+        /// The chain's entry.
+        chain: &'static str,
+    },
+    /// The certificate with this subject is not a CA.
+    #[error("{0:?} is not a CA; issue it with basicConstraints CA:TRUE (cert-manager: isCA: true)")]
+    NotCa(String),
+    /// The certificate with this subject has expired.
+    #[error("{0:?} has expired; renew it")]
+    Expired(String),
+    /// The certificate with this subject is not valid yet.
+    #[error("{0:?} is not valid yet; it is imported when its validity begins")]
+    NotYetValid(String),
+    /// A test certificate from this CA could not be signed or verified.
+    #[error(
+        "nodes would refuse what {subject:?} signs ({reason}); use a CA without name constraints \
+         on URIs or directory names, whose subject repeats no attribute such as DC or OU"
+    )]
+    TestLeafRejected {
+        /// The CA's subject.
+        subject: String,
+        /// Why signing or verification failed.
+        reason: Box<dyn Error + Send + Sync>,
+    },
+}
+
 impl Ca {
     /// Generates a self-signed CA for a trust domain.
     pub fn generate(cluster: &str, now: SystemTime, life: Duration) -> Result<Ca, PkiError> {
@@ -60,45 +108,44 @@ impl Ca {
     ///
     /// # Errors
     /// Returns why the CA cannot be used and how to fix it.
-    pub fn import(entries: &SecretData, cluster: &str, now: SystemTime) -> Result<Ca, String> {
+    pub fn import(entries: &SecretData, cluster: &str, now: SystemTime) -> Result<Ca, ImportError> {
         let forms = [("tls.crt", "tls.key"), ("ca.crt", "ca.key")];
         let (chain_name, key_name) = forms
             .into_iter()
             .find(|(chain, key)| entries.contains_key(*chain) && entries.contains_key(*key))
-            .ok_or("it needs tls.crt and tls.key, or ca.crt and ca.key")?;
-        let chain = keys::certificates(&entries[chain_name])
-            .map_err(|fault| format!("{chain_name}: {fault}"))?;
+            .ok_or(ImportError::MissingEntries)?;
+        let chain =
+            keys::certificates(&entries[chain_name]).map_err(|error| ImportError::Unparsable {
+                entry: chain_name,
+                error,
+            })?;
         let key = keys::private_key(&entries[key_name])
-            .map_err(|fault| format!("{key_name}: {fault}"))?
+            .map_err(|error| ImportError::Unparsable {
+                entry: key_name,
+                error,
+            })?
             .pem();
         // The library's own message might quote the key.
         let public = KeyPair::from_pem(&key)
-            .map_err(|_| {
-                format!(
-                    "{key_name} cannot sign; use ECDSA, Ed25519, or RSA with at least 2048 bits"
-                )
-            })?
+            .map_err(|_| ImportError::UnsupportedKey(key_name))?
             .subject_public_key_info();
         let own = chain.iter().find(|one| one.public_key == public);
-        let own = own.ok_or_else(|| {
-            format!("{key_name} belongs to no certificate in {chain_name}; store the CA's own key")
+        let own = own.ok_or(ImportError::KeyMismatch {
+            key: key_name,
+            chain: chain_name,
         })?;
         let since_epoch = now
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
         let (seconds, subject) = (since_epoch.as_secs() as i64, &own.subject);
         if !own.is_ca {
-            return Err(format!(
-                "{subject:?} is not a CA; issue it with basicConstraints CA:TRUE (cert-manager: isCA: true)"
-            ));
+            return Err(ImportError::NotCa(subject.clone()));
         }
         if seconds > own.not_after {
-            return Err(format!("{subject:?} has expired; renew it"));
+            return Err(ImportError::Expired(subject.clone()));
         }
         if seconds < own.not_before {
-            return Err(format!(
-                "{subject:?} is not valid yet; it is imported when its validity begins"
-            ));
+            return Err(ImportError::NotYetValid(subject.clone()));
         }
         let lines: Vec<String> = own
             .der
@@ -111,11 +158,9 @@ impl Ca {
             lines.join("\n")
         );
         let pair = CertificateAndKey { certificate, key };
-        verify_can_sign(&pair, now).map_err(|reason| {
-            format!(
-                "nodes would refuse what {subject:?} signs ({reason}); use a CA without name constraints on URIs or directory names, whose \
-                 subject repeats no attribute such as DC or OU"
-            )
+        verify_can_sign(&pair, now).map_err(|reason| ImportError::TestLeafRejected {
+            subject: subject.clone(),
+            reason,
         })?;
         Ok(Ca {
             certificate: pair.certificate,
@@ -138,10 +183,17 @@ impl Ca {
 }
 
 /// Signs a leaf and verifies it as a node would.
-fn verify_can_sign(ca: &CertificateAndKey, now: SystemTime) -> Result<(), String> {
+fn verify_can_sign(
+    ca: &CertificateAndKey,
+    now: SystemTime,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
     let leaf = pki::make_leaf(ca, Role::Edge, "trial", now, TEST_LEAF_LIFETIME);
     let leaf = leaf.map_err(|_| "its certificate cannot be used for signing")?;
-    rpc::tls::verify_leaf(&ca.certificate, &leaf.certificate, now)
+    Ok(rpc::tls::verify_leaf(
+        &ca.certificate,
+        &leaf.certificate,
+        now,
+    )?)
 }
 
 /// Returns a PEM bundle's text up to the end of its first certificate.

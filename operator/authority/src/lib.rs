@@ -18,7 +18,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use ca::{Ca, SecretData, first_certificate};
-pub use loaded::{CertFingerprint, LoadedCerts};
+pub use ca::{Ca, ImportError, SecretData, first_certificate};
+pub use loaded::{CertFingerprint, LoadedCerts, QueryError};
 pub use rotation::{Leaf, Node, NodeReport, Obstacle, Source, Step, decide};
 pub use state::{CaState, Phase};

@@ -55,17 +55,33 @@ pub struct LoadedCerts {
     pub leaf: CertFingerprint,
 }
 
+/// Why a node's certificates are unknown. Each variant holds the node's address.
+#[derive(Debug, thiserror::Error)]
+pub enum QueryError {
+    /// The node did not respond in time.
+    #[error("{0} did not answer within {seconds} s", seconds = TIMEOUT.as_secs())]
+    Timeout(SocketAddr),
+    /// The connection or the HTTP exchange failed.
+    #[error("{0}: {1}")]
+    Request(SocketAddr, Box<dyn Error + Send + Sync>),
+    /// The response was truncated or too large.
+    #[error("the answer of {0} broke off or exceeds {PAGE_BYTES_MAX} octets")]
+    Body(SocketAddr),
+    /// The response has no certificate metrics.
+    #[error("{0} serves no metrics of certificates")]
+    NoMetrics(SocketAddr),
+}
+
 impl LoadedCerts {
     /// Queries the node whose health port is at `address`.
     ///
     /// # Errors
     /// Fails if the node does not respond or serves no certificate metrics.
-    pub async fn query(address: SocketAddr) -> Result<LoadedCerts, String> {
+    pub async fn query(address: SocketAddr) -> Result<LoadedCerts, QueryError> {
         let page = tokio::time::timeout(TIMEOUT, fetch(address))
             .await
-            .map_err(|_| format!("{address} did not answer within {} s", TIMEOUT.as_secs()))??;
-        LoadedCerts::parse(&String::from_utf8_lossy(&page))
-            .ok_or_else(|| format!("{address} serves no metrics of certificates"))
+            .map_err(|_| QueryError::Timeout(address))??;
+        LoadedCerts::parse(&String::from_utf8_lossy(&page)).ok_or(QueryError::NoMetrics(address))
     }
 
     pub(crate) fn parse(page: &str) -> Option<LoadedCerts> {
@@ -89,28 +105,26 @@ impl LoadedCerts {
     }
 }
 
-async fn fetch(address: SocketAddr) -> Result<Bytes, String> {
-    let failed = |error: &dyn Error| format!("{address}: {error}");
+async fn fetch(address: SocketAddr) -> Result<Bytes, QueryError> {
+    let failed = |error| QueryError::Request(address, error);
     let stream = TcpStream::connect(address)
         .await
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| failed(error.into()))?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
         .await
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| failed(error.into()))?;
     let _driver = AbortOnDropHandle::new(tokio::spawn(connection));
     let request = Request::get("/metrics")
         .header(HOST, address.to_string())
         .body(Empty::<Bytes>::new())
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| failed(error.into()))?;
     let response = sender
         .send_request(request)
         .await
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| failed(error.into()))?;
     let page = Limited::new(response.into_body(), PAGE_BYTES_MAX)
         .collect()
         .await;
-    let page = page.map_err(|_| {
-        format!("the answer of {address} broke off or exceeds {PAGE_BYTES_MAX} octets")
-    })?;
+    let page = page.map_err(|_| QueryError::Body(address))?;
     Ok(page.to_bytes())
 }

@@ -37,7 +37,7 @@ fn entries(all: &[(&str, &str)]) -> SecretData {
         .collect()
 }
 
-fn import(certificate: &str, key: &str) -> Result<Ca, String> {
+fn import(certificate: &str, key: &str) -> Result<Ca, crate::ImportError> {
     Ca::import(
         &entries(&[("ca.crt", certificate), ("ca.key", key)]),
         CLUSTER,
@@ -228,7 +228,7 @@ fn a_ca_that_cannot_be_used_is_refused_with_the_cause() {
         (import(&expired.certificate, &expired.key), "has expired"),
         (import(&early.certificate, &early.key), "not valid yet"),
     ] {
-        let error = outcome.unwrap_err();
+        let error = outcome.unwrap_err().to_string();
         assert!(error.contains(cause), "{error}");
     }
 }

@@ -185,13 +185,14 @@ fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Ke
             let held = since(state.published) >= hold(key, desired);
             let needed = needs_urgent_replacement(keys, key.algorithm);
             let go = key.record == RecordStatus::Present && key.acknowledged && (held || needed);
-            match go {
-                true => KeyOutcome::State(KeyState {
+            if go {
+                KeyOutcome::State(KeyState {
                     phase: Active,
                     active: Some(now),
                     ..state
-                }),
-                false => to(Published),
+                })
+            } else {
+                to(Published)
             }
         }
         Active => {
@@ -203,9 +204,10 @@ fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Ke
                 Active
             })
         }
-        Failed => to(match key.readable && key.record == RecordStatus::Present {
-            true => Active,
-            false => Failed,
+        Failed => to(if key.readable && key.record == RecordStatus::Present {
+            Active
+        } else {
+            Failed
         }),
         // Start over, because the record may have been changed or removed since.
         Retiring | Retired if key.imported && wanted && key.readable => {
@@ -218,9 +220,10 @@ fn one(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> Ke
         Retired => {
             let over = since(state.retiring)
                 >= scale_duration(retire_after(desired) + REVOKED_RECORD, desired);
-            match over && !(key.imported && listed) {
-                true => KeyOutcome::Gone,
-                false => to(Retired),
+            if over && !(key.imported && listed) {
+                KeyOutcome::Gone
+            } else {
+                to(Retired)
             }
         }
         // `revoked` was unset, which the API server does not allow.
@@ -279,10 +282,11 @@ fn retire_after(desired: &DesiredKeys<'_>) -> Duration {
 
 /// Returns the delay between first seeing a key's record and signing with the key.
 fn hold(key: &Key, desired: &DesiredKeys<'_>) -> Duration {
-    match key.imported {
+    if key.imported {
         // An imported key's record is assumed to be published already.
-        true => Duration::ZERO,
-        false => scale_duration(hold_for_ttl(key.ttl), desired),
+        Duration::ZERO
+    } else {
+        scale_duration(hold_for_ttl(key.ttl), desired)
     }
 }
 

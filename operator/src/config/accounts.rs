@@ -73,15 +73,14 @@ pub fn compile(
     let mut judged = validate_accounts(domains, &claims).into_iter();
     let mut all = Accounts::default();
     for (((account, found), secret), username) in accounts.iter().zip(secrets).zip(usernames) {
-        let refusals = match is_admitted(account) {
-            true => judged.next().unwrap_or_default(),
-            false => {
-                let namespace = namespace(account).to_owned();
-                let refusal = Refusal::NamespaceNotAllowed { namespace };
-                let trouble = (Reason::NamespaceNotAllowed, refusal.to_string());
-                all.verdicts.push(Verdict::refused(username, trouble));
-                continue;
-            }
+        let refusals = if is_admitted(account) {
+            judged.next().unwrap_or_default()
+        } else {
+            let namespace = namespace(account).to_owned();
+            let refusal = Refusal::NamespaceNotAllowed { namespace };
+            let trouble = (Reason::NamespaceNotAllowed, refusal.to_string());
+            all.verdicts.push(Verdict::refused(username, trouble));
+            continue;
         };
         let mut verdict = all.compile_account(account, found.as_ref(), secret, username, &refusals);
         if let Some(text) = issuer_error.filter(|_| account.spec.service_account_name.is_some()) {

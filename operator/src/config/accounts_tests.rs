@@ -194,9 +194,10 @@ fn an_account_with_verifiers_of_its_own_needs_no_secret() {
 fn an_older_account_cannot_take_a_username_that_is_in_use() {
     let status = |username: &str, accepted| {
         let mut conditions = Conditions::new(&[], None, jiff::Timestamp::UNIX_EPOCH);
-        let reason = match accepted {
-            true => Reason::AsDeclared,
-            false => Reason::UsernameConflict,
+        let reason = if accepted {
+            Reason::AsDeclared
+        } else {
+            Reason::UsernameConflict
         };
         conditions.set("Accepted", accepted, reason, "");
         SubmissionAccountStatus {

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use resource::encode::{self, DkimKeyInfo, ResourceId, ResourceSource};
+use resource::encode::{self, DkimKeyInfo, FieldErrors, ResourceId, ResourceSource};
 use resource::seal::Sealed;
 use resource::{
     Cluster, DeliveryPool, DkimKey, DkimMode, Document, DocumentKey, DocumentKind, DomainClaim,
@@ -146,7 +146,7 @@ pub fn accepted<'a>(
 ///
 /// # Errors
 /// Fails if the RelayCluster itself is invalid. Nothing is sent in that case.
-pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, String> {
+pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, FieldErrors> {
     let CompileInput {
         cluster,
         domains,
@@ -159,8 +159,7 @@ pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, String> {
         cluster.metadata.name.as_deref(),
         cluster.metadata.generation,
     );
-    let document =
-        encode::relay_cluster(own, &cluster.spec).map_err(|faults| join_faults(&faults))?;
+    let document = encode::relay_cluster(own, &cluster.spec).map_err(FieldErrors)?;
     let mut documents = vec![document];
     let mut verdicts = Vec::new();
     // Reserving the name of a rejected domain matters only if there are wildcard domains.
@@ -207,7 +206,14 @@ pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, String> {
     let owners = SenderDomains::new(owners.map(|((of, _), domain)| (*of, &domain.spec)));
     let issuer = declared.issuer.map(|found| token_issuer(own, found));
     let fault = issuer.as_ref().and_then(|issuer| issuer.as_ref().err());
-    let accounts = accounts::compile(home(cluster), labels, &owners, declared.accounts, fault);
+    let fault = fault.map(ToString::to_string);
+    let accounts = accounts::compile(
+        home(cluster),
+        labels,
+        &owners,
+        declared.accounts,
+        fault.as_ref(),
+    );
     documents.extend(accounts.documents);
     kept.extend(accounts.kept);
     match issuer {
@@ -241,15 +247,29 @@ pub fn compile(declared: CompileInput<'_>) -> Result<Compiled, String> {
     })
 }
 
+/// Why there is no token issuer document.
+#[derive(Debug, thiserror::Error)]
+enum IssuerError<'a> {
+    /// The issuer could not be read. Holds the cached reason.
+    #[error("{0}")]
+    Unreadable(&'a str),
+    /// The issuer's name or keys are invalid.
+    #[error(transparent)]
+    Invalid(FieldErrors),
+}
+
 /// Builds the document with which edge nodes verify ServiceAccount tokens.
 ///
 /// # Errors
 /// Returns why the issuer is unknown. Nodes then keep their current copy.
-fn token_issuer(of: ResourceId<'_>, found: &SecretValue<Issuer>) -> Result<Document, String> {
-    let unread = || found.fault().unwrap_or_default().to_owned();
+fn token_issuer<'a>(
+    of: ResourceId<'_>,
+    found: &'a SecretValue<Issuer>,
+) -> Result<Document, IssuerError<'a>> {
+    let unread = || IssuerError::Unreadable(found.fault().unwrap_or_default());
     let issuer = found.value().ok_or_else(unread)?;
     let document = encode::token_issuer(of, &issuer.name, &issuer.jwks);
-    document.map_err(|faults| join_faults(&faults))
+    document.map_err(|faults| IssuerError::Invalid(FieldErrors(faults)))
 }
 
 /// Returns the Secrets with smart host credentials for the accepted domains and the pools.

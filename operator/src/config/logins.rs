@@ -9,12 +9,16 @@ use futures::{StreamExt, stream};
 use k8s_openapi::api::core::v1::Secret;
 use prost::Message;
 use resource::encode::AccountSecret;
-use resource::seal::{CertificateBody, SealContext, Sealed, SealingKey, SecretBody};
+use resource::seal::{
+    CertificateBody, ClientCertificateError, SealContext, Sealed, SealingKey, SecretBody,
+};
 use resource::{Cluster, DeliveryPool, RelayDomain, SmartHostAuth, SubmissionAccount};
 use sasl::{SALT_BYTES, Verifier};
 
 use super::compile::{self, AcceptedDomains, Labels};
-use super::secrets::{CachedSecret, SecretCache, SecretRequest, SecretValue, made, text};
+use super::secrets::{
+    CachedSecret, SecretCache, SecretRequest, SecretValue, TextError, made, text,
+};
 use crate::context::Context;
 use crate::index::smart_host_logins;
 
@@ -173,20 +177,48 @@ impl<T: Clone> SecretRead<T> {
     }
 }
 
+/// An unusable Secret of an account or smart host. The message is worded to follow the Secret's
+/// name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum LoginSecretError {
+    /// A value is not one line of text.
+    #[error(transparent)]
+    Text(#[from] TextError),
+    /// The client certificate is unusable.
+    #[error(transparent)]
+    Certificate(#[from] ClientCertificateError),
+    /// An account's Secret has no password.
+    #[error("has no `{PASSWORD}`")]
+    MissingPassword,
+    /// The username would not fit in the account's status.
+    #[error("has a `{USERNAME}` of more than {USERNAME_CHARACTERS_MAX} characters")]
+    UsernameTooLong,
+    /// A smart host's Secret has nothing to log in with.
+    #[error(
+        "has no `{PASSWORD}`, nor a `{CLIENT_SECRET}` or `{REFRESH_TOKEN}` for OAuth, nor a \
+         certificate"
+    )]
+    MissingCredentials,
+    /// The credentials would not fit in a document.
+    #[error(
+        "holds more than {CREDENTIAL_BYTES_MAX} bytes of credentials; shorten its certificate \
+         chain"
+    )]
+    TooLarge,
+}
+
 /// Parses an account's Secret.
-///
-/// # Errors
-/// Returns a human-readable description of the problem.
-fn parse_account_secret(secret: &Secret, salt: [u8; SALT_BYTES]) -> Result<AccountSecret, String> {
-    let password = text(secret, PASSWORD)?.ok_or_else(|| format!("has no `{PASSWORD}`"))?;
+fn parse_account_secret(
+    secret: &Secret,
+    salt: [u8; SALT_BYTES],
+) -> Result<AccountSecret, LoginSecretError> {
+    let password = text(secret, PASSWORD)?.ok_or(LoginSecretError::MissingPassword)?;
     let username = text(secret, USERNAME)?;
     if username
         .as_ref()
         .is_some_and(|name| name.chars().count() > USERNAME_CHARACTERS_MAX)
     {
-        return Err(format!(
-            "has a `{USERNAME}` of more than {USERNAME_CHARACTERS_MAX} characters"
-        ));
+        return Err(LoginSecretError::UsernameTooLong);
     }
     let previous = text(secret, PREVIOUS_PASSWORD)?;
     let previous = previous.filter(|previous| *previous != password);
@@ -255,7 +287,7 @@ pub async fn credentials(
                 inputs: format!("{} {cluster_id:?}", sealing_key.id()),
             };
             let (sealing_key, id, own) = (sealing_key.clone(), *cluster_id, name.clone());
-            let seal = move |secret: &Secret| {
+            let seal = move |secret: &Secret| -> Result<Sealed, LoginSecretError> {
                 let body = credential(secret)?;
                 let bound = SealContext::credential(&id, &own.0, &own.1);
                 Ok(sealing_key.seal(bound, &body.encode_to_vec()))
@@ -279,10 +311,7 @@ pub async fn credentials(
 
 /// Parses a smart host's Secret. If it has only a password or only a client secret, that value
 /// serves every login.
-///
-/// # Errors
-/// Returns a human-readable description of the problem.
-fn credential(secret: &Secret) -> Result<SecretBody, String> {
+fn credential(secret: &Secret) -> Result<SecretBody, LoginSecretError> {
     let data = |key: &str| Some(&*secret.data.as_ref()?.get(key)?.0);
     let (certificate, key) = (CertificateBody::CERTIFICATE, CertificateBody::KEY);
     let certificate = CertificateBody::read(data(certificate), data(key))?;
@@ -291,12 +320,7 @@ fn credential(secret: &Secret) -> Result<SecretBody, String> {
         (Some(password), client_secret) => (password, client_secret.unwrap_or_default()),
         (None, Some(client_secret)) => (client_secret, String::new()),
         (None, None) if certificate.is_some() || refresh_token.is_some() => Default::default(),
-        (None, None) => {
-            return Err(format!(
-                "has no `{PASSWORD}`, nor a `{CLIENT_SECRET}` or `{REFRESH_TOKEN}` for OAuth, nor a \
-                 certificate"
-            ));
-        }
+        (None, None) => return Err(LoginSecretError::MissingCredentials),
     };
     let body = SecretBody {
         username: text(secret, USERNAME)?.unwrap_or_default(),
@@ -306,9 +330,7 @@ fn credential(secret: &Secret) -> Result<SecretBody, String> {
         refresh_token: refresh_token.unwrap_or_default(),
     };
     if body.encoded_len() > CREDENTIAL_BYTES_MAX {
-        return Err(format!(
-            "holds more than {CREDENTIAL_BYTES_MAX} bytes of credentials; shorten its certificate chain"
-        ));
+        return Err(LoginSecretError::TooLarge);
     }
     Ok(body)
 }

@@ -43,7 +43,7 @@ fn both_passwords_verify_and_verifiers_are_deterministic() {
     assert_eq!(texts(&[one, two]), texts(&[one, two]));
     assert_eq!(texts(&[one, (PREVIOUS_PASSWORD, "one")]).len(), 1);
     let fault = parse_account_secret(&secret(&[two]), salt).unwrap_err();
-    assert_eq!(fault, "has no `password`");
+    assert_eq!(fault.to_string(), "has no `password`");
 }
 
 #[test]
@@ -58,7 +58,10 @@ fn secret_can_hold_password_and_client_secret() {
     assert_eq!(read(&[one]), ["", "p", ""]);
     assert_eq!(read(&[two]), ["", "c", ""]);
     let fault = credential(&secret(&[(USERNAME, "ann")])).unwrap_err();
-    assert!(fault.starts_with("has no `password`"), "{fault}");
+    assert!(
+        fault.to_string().starts_with("has no `password`"),
+        "{fault}"
+    );
 }
 
 #[test]
@@ -78,7 +81,12 @@ fn a_secret_that_fits_no_document_or_status_is_refused() {
         )
     };
     assert!(account(&name[1..]).is_ok());
-    assert!(account(&name).unwrap_err().contains("more than 254"));
+    assert!(
+        account(&name)
+            .unwrap_err()
+            .to_string()
+            .contains("more than 254")
+    );
 
     let (now, life) = (std::time::SystemTime::now(), crate::pki::days(1));
     let pair = rpc::pki::make_ca("test", now, life).unwrap();
@@ -88,7 +96,12 @@ fn a_secret_that_fits_no_document_or_status_is_refused() {
         credential(&secret(&[(certificate, &chain), (key, &pair.key)]))
     };
     assert!(chain(5).is_ok());
-    assert!(chain(200).unwrap_err().contains("bytes of credentials"));
+    assert!(
+        chain(200)
+            .unwrap_err()
+            .to_string()
+            .contains("bytes of credentials")
+    );
     assert!(credential(&secret(&[(PASSWORD, &"p".repeat(40_000))])).is_err());
 }
 

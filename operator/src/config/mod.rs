@@ -139,9 +139,10 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     let credentials = logins::credentials(&context, &reader, &naming).await;
     let mut admitted = accounts.iter().filter(|account| naming.admits(account));
     let by_token = admitted.any(|account| account.spec.service_account_name.is_some());
-    let issuer = match by_token {
-        true => Some(issuer::issuer(&context).await),
-        false => None,
+    let issuer = if by_token {
+        Some(issuer::issuer(&context).await)
+    } else {
+        None
     };
     let sent: Vec<&DkimKey> = keys
         .iter()
@@ -168,8 +169,8 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     };
     let mut compiled = match compile::compile(declared) {
         Ok(compiled) => compiled,
-        Err(text) => {
-            let fault = Err((Reason::Invalid, text));
+        Err(errors) => {
+            let fault = Err((Reason::Invalid, errors.to_string()));
             status::write_cluster_status(&context, &cluster, cluster_id.as_deref(), fault).await?;
             return Ok(Action::requeue(RESYNC_INTERVAL));
         }
@@ -211,9 +212,10 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
                 .await?;
             let mut known = pushes.known.lock();
             known.insert(key, pushed.known);
-            Ok(Action::requeue(match waits {
-                true => pause(changed.elapsed()),
-                false => RESYNC_INTERVAL,
+            Ok(Action::requeue(if waits {
+                pause(changed.elapsed())
+            } else {
+                RESYNC_INTERVAL
             }))
         }
         Err(error) => {

@@ -4,6 +4,7 @@
 //! Contents are fetched individually, and only for referenced Secrets.
 
 use std::collections::HashMap;
+use std::fmt::Display;
 
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
@@ -98,11 +99,11 @@ pub struct SecretRequest<'a> {
 
 /// Returns the cached value if it is current. Otherwise reads the Secret and derives the value
 /// again. `make` may use milliseconds of CPU.
-pub async fn made<T: Clone + Send + 'static>(
+pub async fn made<T: Clone + Send + 'static, E: Display + Send + 'static>(
     context: &Context,
     former: Option<CachedSecret<T>>,
     wanted: SecretRequest<'_>,
-    make: impl FnOnce(&Secret) -> Result<T, String> + Send + 'static,
+    make: impl FnOnce(&Secret) -> Result<T, E> + Send + 'static,
 ) -> CachedSecret<T> {
     let place = (wanted.namespace.to_owned(), wanted.secret.to_owned());
     let read = former.as_ref().and_then(|made| made.version.as_deref());
@@ -119,12 +120,13 @@ pub async fn made<T: Clone + Send + 'static>(
         Ok(Some(secret)) => {
             let version = secret.resource_version();
             let made = tokio::task::spawn_blocking(move || make(&secret)).await;
-            let found = match made.unwrap_or_else(|error| Err(error.to_string())) {
-                Ok(value) => SecretValue::Good(value),
-                Err(fault) => {
-                    let text = format!("the Secret {} {fault}", wanted.secret);
-                    SecretValue::Unreadable(text, before)
-                }
+            let unreadable = |error: &dyn Display| {
+                SecretValue::Unreadable(format!("the Secret {} {error}", wanted.secret), before)
+            };
+            let found = match made {
+                Ok(Ok(value)) => SecretValue::Good(value),
+                Ok(Err(error)) => unreadable(&error),
+                Err(panic) => unreadable(&panic),
             };
             (version, found)
         }
@@ -145,27 +147,42 @@ pub async fn made<T: Clone + Send + 'static>(
     }
 }
 
+/// An unusable text value in a Secret. Each variant holds the value's key. The message is worded to
+/// follow the Secret's name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TextError {
+    /// The value exceeds the size limit.
+    #[error("has a `{0}` of more than {TEXT_BYTES_MAX} bytes")]
+    TooLong(&'static str),
+    /// The value is not UTF-8.
+    #[error("has a `{0}` that is no text in UTF-8")]
+    NotUtf8(&'static str),
+    /// The value is empty after trimming.
+    #[error("has an empty `{0}`")]
+    Empty(&'static str),
+    /// The value has a line break or another control character.
+    #[error("has a `{0}` of more than one line")]
+    ControlCharacter(&'static str),
+}
+
 /// Returns the text under a key of a Secret, without the surrounding line breaks that editors and
 /// shells add.
 ///
 /// # Errors
-/// Returns a description of the problem that does not quote the text.
-pub fn text(secret: &Secret, key: &str) -> Result<Option<String>, String> {
+/// Fails unless the value is one line of UTF-8. The error does not quote the value.
+pub fn text(secret: &Secret, key: &'static str) -> Result<Option<String>, TextError> {
     let data = secret.data.as_ref();
     let Some(bytes) = data.and_then(|data| data.get(key)) else {
         return Ok(None);
     };
     if bytes.0.len() > TEXT_BYTES_MAX {
-        return Err(format!("has a `{key}` of more than {TEXT_BYTES_MAX} bytes"));
+        return Err(TextError::TooLong(key));
     }
-    let text = std::str::from_utf8(&bytes.0)
-        .map_err(|_| format!("has a `{key}` that is no text in UTF-8"))?;
+    let text = std::str::from_utf8(&bytes.0).map_err(|_| TextError::NotUtf8(key))?;
     let text = text.trim_matches(['\r', '\n', '\u{feff}']);
     match text {
-        "" => Err(format!("has an empty `{key}`")),
-        text if text.contains(char::is_control) => {
-            Err(format!("has a `{key}` of more than one line"))
-        }
+        "" => Err(TextError::Empty(key)),
+        text if text.contains(char::is_control) => Err(TextError::ControlCharacter(key)),
         text => Ok(Some(text.to_owned())),
     }
 }
@@ -194,7 +211,9 @@ mod tests {
         for bad in ["\n", "a\nb", &"a".repeat(TEXT_BYTES_MAX + 1)] {
             assert!(text(&of(bad.as_bytes()), "password").is_err(), "{bad}");
         }
-        let fault = text(&of(b"hunter\xff"), "password").unwrap_err();
+        let fault = text(&of(b"hunter\xff"), "password")
+            .unwrap_err()
+            .to_string();
         assert!(!fault.contains("hunter"), "{fault}");
     }
 }

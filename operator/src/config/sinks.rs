@@ -14,7 +14,7 @@ use super::logins::{SecretReader, SecretReferences};
 use super::progress::Progress;
 use super::resolve_cluster_ref;
 use super::secrets::{CachedSecret, SecretCache, SecretRequest, SecretValue, made};
-use super::status::{self, DocumentRollout};
+use super::status;
 use crate::conditions::{Conditions, Reason, find, has_message};
 use crate::context::Context;
 use crate::error::Error;
@@ -152,7 +152,7 @@ async fn seal(
 pub async fn write_status(
     context: &Context,
     verdict: &Verdict,
-    sent: &impl Fn(&str) -> Result<DocumentRollout, String>,
+    sent: &impl Fn(&str) -> status::RolloutResult,
 ) -> Result<bool, Error> {
     let sink = &*verdict.sink;
     let before = sink.status.clone().unwrap_or_default();

@@ -51,6 +51,20 @@ impl DocumentRollout {
     }
 }
 
+/// Why a document's rollout state is unknown.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RolloutUnknown {
+    /// The push succeeded, but the queue does not have the document.
+    #[error("the queue does not hold it")]
+    NotInQueue,
+    /// The push failed, with this message.
+    #[error("{0}")]
+    PushFailed(String),
+}
+
+/// A document's rollout state, or why it is unknown.
+pub type RolloutResult = Result<DocumentRollout, RolloutUnknown>;
+
 /// Whether a resource's login and CA Secrets are usable. `None` if it references none.
 pub type SecretsStatus = Option<Result<(), String>>;
 
@@ -59,7 +73,7 @@ pub type SecretsStatus = Option<Result<(), String>>;
 pub async fn write_domain_status(
     context: &Context,
     domain: &RelayDomain,
-    verdict: Result<&Result<DocumentRollout, String>, &Refusal>,
+    verdict: Result<&RolloutResult, &Refusal>,
     secrets: &SecretsStatus,
 ) -> Result<bool, Error> {
     let before = domain.status.clone().unwrap_or_default();
@@ -126,7 +140,7 @@ pub fn set_programmed(
     conditions: &mut Conditions<'_>,
     before: &[Condition],
     revision: Option<i64>,
-    sent: &Result<DocumentRollout, String>,
+    sent: &RolloutResult,
     done: &str,
 ) -> (Option<i64>, bool) {
     let was_programmed = find(before, "Programmed")
@@ -153,9 +167,14 @@ pub fn set_programmed(
                 conditions.set("Programmed", false, Reason::Rejected, text);
             }
         },
-        Err(text) => {
+        Err(error) => {
             waits = true;
-            conditions.set("Programmed", false, Reason::QueueUnreachable, text);
+            conditions.set(
+                "Programmed",
+                false,
+                Reason::QueueUnreachable,
+                error.to_string(),
+            );
         }
     }
     (revision, waits)
@@ -210,7 +229,7 @@ pub async fn write_account_status(
     context: &Context,
     account: &SubmissionAccount,
     verdict: &Verdict,
-    sent: Option<&Result<DocumentRollout, String>>,
+    sent: Option<&RolloutResult>,
 ) -> Result<bool, Error> {
     let before = account.status.clone().unwrap_or_default();
     let generation = account.metadata.generation;
@@ -276,7 +295,7 @@ fn set_account_ready(state: AccountState, verdict: &Verdict, conditions: &mut Co
 pub async fn write_key_status(
     context: &Context,
     key: &DkimKey,
-    sent: Option<&Result<DocumentRollout, String>>,
+    sent: Option<&RolloutResult>,
 ) -> Result<bool, Error> {
     let before = key.status.clone().unwrap_or_default();
     let mut conditions = Conditions::new(

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns the reason of `Ready` for an account that was in effect at revision 5 of generation 1.
-fn ready(state: AccountState, generation: i64, sent: Result<DocumentRollout, String>) -> String {
+fn ready(state: AccountState, generation: i64, sent: RolloutResult) -> String {
     let mut before = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
     before.set("Programmed", true, Reason::AsDeclared, AT_EDGES);
     let before = before.finish(&[]);
@@ -34,7 +34,10 @@ fn an_account_is_suspended_only_when_every_edge_has_confirmed_it() {
         (sent(Progress::Done), "Suspended"),
         (sent(Progress::Waits("edge-1".into())), "NotAcknowledged"),
         (sent(Progress::Rejected("edge-1".into())), "NotAcknowledged"),
-        (Err("no answer".into()), "NotAcknowledged"),
+        (
+            Err(RolloutUnknown::PushFailed("no answer".into())),
+            "NotAcknowledged",
+        ),
     ] {
         assert_eq!(ready(AccountState::Suspended, 2, sent), expected);
     }
@@ -42,7 +45,7 @@ fn an_account_is_suspended_only_when_every_edge_has_confirmed_it() {
 
 #[test]
 fn unwritten_password_change_clears_ready() {
-    let unchanged = Err("no answer".to_owned());
+    let unchanged = Err(RolloutUnknown::PushFailed("no answer".into()));
     assert_eq!(ready(AccountState::Active, 1, unchanged), "AsDeclared");
     let changed = Ok(DocumentRollout::not_written(Progress::Waits(
         "no answer".into(),

@@ -155,13 +155,13 @@ impl StatusWriter<'_> {
         let delivery = ready(Component::Delivery).await?;
         let names = |pods: &Pods| pods.keys().cloned().collect();
         let nodes = Nodes::new(names(&edge), names(&delivery), pushed.nodes.clone());
-        let sent = |key: &str, audience: Audience| {
+        let sent = |key: &str, audience: Audience| -> status::RolloutResult {
             let outdated = pushed.outdated.get(key).map(ToString::to_string);
             if let Some(text) = self.over_quota.refusal(key).or(outdated) {
                 return Ok(DocumentRollout::not_written(Progress::Rejected(text)));
             }
             let revision = pushed.known.revision_of(key);
-            let revision = revision.ok_or_else(|| "the queue does not hold it".to_owned())?;
+            let revision = revision.ok_or(status::RolloutUnknown::NotInQueue)?;
             let progress = nodes.progress(key, revision, audience);
             Ok(DocumentRollout { revision, progress })
         };
@@ -203,7 +203,10 @@ impl StatusWriter<'_> {
                 .await?;
         }
         let own = sent(&key, Audience::All);
-        let progress = own.map_or_else(Progress::Waits, |sent| sent.progress);
+        let progress = own.map_or_else(
+            |error| Progress::Waits(error.to_string()),
+            |sent| sent.progress,
+        );
         waits |= matches!(progress, Progress::Waits(_)) && nodes.total() > 0;
         let synced = if self.compiled.lacks_sealing_key {
             Err((Reason::KeyUnreadable, no_sealing_key(name)))
@@ -260,7 +263,7 @@ impl StatusWriter<'_> {
     }
 
     /// Writes each domain's rejection or rollout progress. Returns whether any nodes are pending.
-    async fn domains(&self, sent: impl Fn(&str) -> Result<DocumentRollout, String>) -> bool {
+    async fn domains(&self, sent: impl Fn(&str) -> status::RolloutResult) -> bool {
         let domains = self.domains.iter().zip(&self.compiled.verdicts);
         let domains = domains.map(|(domain, verdict)| {
             let verdict = verdict.as_ref().map(|key| sent(key));
@@ -275,7 +278,7 @@ impl StatusWriter<'_> {
     }
 
     /// Writes each EventSink's status. Returns whether any nodes are pending.
-    async fn sinks(&self, sent: impl Fn(&str) -> Result<DocumentRollout, String>) -> bool {
+    async fn sinks(&self, sent: impl Fn(&str) -> status::RolloutResult) -> bool {
         let mut writes = Vec::new();
         for verdict in self.sinks {
             writes.push(sinks::write_status(self.context, verdict, &sent));
@@ -284,10 +287,7 @@ impl StatusWriter<'_> {
     }
 
     /// Writes each account's status. Returns whether any nodes are pending.
-    async fn accounts(
-        &self,
-        sent: impl Fn(&str) -> Option<Result<DocumentRollout, String>>,
-    ) -> bool {
+    async fn accounts(&self, sent: impl Fn(&str) -> Option<status::RolloutResult>) -> bool {
         let accounts = self.accounts.iter().zip(&self.compiled.accounts);
         let accounts = accounts.map(|(account, verdict)| {
             let sent = verdict.document.as_deref().and_then(&sent);
@@ -319,9 +319,10 @@ impl StatusWriter<'_> {
         let bundles = bundles.iter().filter_map(|name| self.ca_bundles.get(name));
         faults.extend(bundles.filter_map(|found| found.fault().map(str::to_owned)));
         let faults: Vec<String> = faults.into_iter().collect();
-        Some(match faults.is_empty() {
-            true => Ok(()),
-            false => Err(faults.join("; ")),
+        Some(if faults.is_empty() {
+            Ok(())
+        } else {
+            Err(faults.join("; "))
         })
     }
 
@@ -340,7 +341,7 @@ impl StatusWriter<'_> {
                     text.to_owned(),
                 )))
             } else {
-                Err(text.to_owned())
+                Err(status::RolloutUnknown::PushFailed(text.to_owned()))
             }
         };
         self.domains(sent).await;

@@ -29,6 +29,59 @@ pub struct KeyOwner<'a> {
     pub deletion: Retention,
 }
 
+/// Another domain's object has the name that a new key needs.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NameConflict {
+    /// A Secret of that name does not hold this key.
+    #[error(
+        "there is a Secret {name} that has no key of {domain} with the selector {selector}: \
+         choose another selectorPrefix, or delete that Secret"
+    )]
+    Secret {
+        /// The Secret's name.
+        name: String,
+        /// The new key's domain.
+        domain: String,
+        /// The new key's selector.
+        selector: String,
+    },
+    /// A DkimKey of that name belongs to another RelayDomain.
+    #[error(
+        "the DkimKey {name} is of the RelayDomain {owner}, and a key of {domain} with the \
+         selector {selector} would have the same name: choose another selector"
+    )]
+    DkimKey {
+        /// The DkimKey's name.
+        name: String,
+        /// The RelayDomain that owns it.
+        owner: String,
+        /// The new key's RelayDomain.
+        domain: String,
+        /// The new key's selector.
+        selector: String,
+    },
+}
+
+/// Why a DKIM key's Secret is unusable. The message is worded to follow a mention of the Secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeySecretError {
+    /// The Secret does not exist.
+    #[error("it is not there")]
+    NotFound,
+    /// The Secret has no private key.
+    #[error("it has no `{}`", names::PRIVATE_KEY)]
+    MissingKey,
+    /// The private key cannot be parsed.
+    #[error("its `{entry}` {0}", entry = names::PRIVATE_KEY)]
+    InvalidKey(#[from] keys::KeyError),
+    /// The key has this algorithm instead of the DkimKey's.
+    #[error("it holds a key of {0:?}")]
+    WrongAlgorithm(DkimAlgorithm),
+    /// The key was replaced after it stopped signing.
+    #[error("it holds another key than the one that signed")]
+    Replaced,
+}
+
 /// Generates a private key.
 ///
 /// # Errors
@@ -44,10 +97,10 @@ pub async fn create_key(
     key_owner: &KeyOwner<'_>,
     algorithm: DkimAlgorithm,
     selector: &str,
-) -> Result<Result<(), String>, Error> {
+) -> Result<Result<(), NameConflict>, Error> {
     let name = object_name(key_owner, selector);
-    if let Err(text) = check_name_available(context, key_owner, &name, selector).await? {
-        return Ok(Err(text));
+    if let Err(conflict) = check_name_available(context, key_owner, &name, selector).await? {
+        return Ok(Err(conflict));
     }
     let made = tokio::task::spawn_blocking(move || generate(algorithm))
         .await
@@ -76,7 +129,7 @@ pub async fn import(
     algorithm: DkimAlgorithm,
     selector: &str,
     secret: &str,
-) -> Result<Result<(), String>, Error> {
+) -> Result<Result<(), NameConflict>, Error> {
     let object = key(key_owner, algorithm, selector, secret, KeySource::Imported);
     create(context, key_owner, &object).await
 }
@@ -133,11 +186,11 @@ pub async fn adopt(
             &name,
             KeySource::Generated,
         );
-        if let Err(text) = create(context, key_owner, &object).await? {
+        if let Err(conflict) = create(context, key_owner, &object).await? {
             tracing::warn!(
                 domain = key_owner.name,
                 secret = name,
-                reason = text,
+                reason = conflict.to_string(),
                 "a key that is left over is not taken over"
             );
             continue;
@@ -154,26 +207,21 @@ pub async fn adopt(
 /// Returns the public key for a Secret's private key.
 ///
 /// # Errors
-/// Returns a human-readable description of the problem.
-pub fn public_key(secret: &Secret) -> Result<PublicKey, String> {
-    PublicKey::from_private(&private_key(secret)?).map_err(describe_key_fault)
+/// Fails if the Secret has no valid private key.
+pub fn public_key(secret: &Secret) -> Result<PublicKey, KeySecretError> {
+    Ok(PublicKey::from_private(&private_key(secret)?)?)
 }
 
 /// Returns a Secret's private key.
 ///
 /// # Errors
-/// Returns a human-readable description of the problem.
-pub fn private_key(secret: &Secret) -> Result<PrivateKey, String> {
+/// Fails if the Secret has no valid private key.
+pub fn private_key(secret: &Secret) -> Result<PrivateKey, KeySecretError> {
     let data = secret.data.as_ref();
     let bytes = data
         .and_then(|data| data.get(names::PRIVATE_KEY))
-        .ok_or_else(|| format!("it has no `{}`", names::PRIVATE_KEY))?;
-    keys::private_key(&bytes.0).map_err(describe_key_fault)
-}
-
-/// Formats a key error for status messages and events.
-fn describe_key_fault(fault: keys::KeyError) -> String {
-    format!("its `{}` {fault}", names::PRIVATE_KEY)
+        .ok_or(KeySecretError::MissingKey)?;
+    Ok(keys::private_key(&bytes.0)?)
 }
 
 fn object_name(key_owner: &KeyOwner<'_>, selector: &str) -> String {
@@ -231,12 +279,12 @@ async fn check_name_available(
     key_owner: &KeyOwner<'_>,
     name: &str,
     selector: &str,
-) -> Result<Result<(), String>, Error> {
+) -> Result<Result<(), NameConflict>, Error> {
     let keys: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
     if let Some(key) = keys.get_opt(name).await?
-        && let Err(text) = check_key_owner(&key, key_owner.name)
+        && let Err(conflict) = check_key_owner(&key, key_owner.name)
     {
-        return Ok(Err(text));
+        return Ok(Err(conflict));
     }
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
     let there = secrets.get_opt(name).await?;
@@ -246,20 +294,24 @@ async fn check_name_available(
 }
 
 /// Checks that a Secret holds the key for this domain and selector.
-fn check_secret_owner(secret: &Secret, domain: &RelayDomain, selector: &str) -> Result<(), String> {
+fn check_secret_owner(
+    secret: &Secret,
+    domain: &RelayDomain,
+    selector: &str,
+) -> Result<(), NameConflict> {
     let annotations = secret.annotations();
     let of = (
         annotations.get(names::KEY_DOMAIN),
         annotations.get(names::KEY_SELECTOR),
     );
-    match of == (Some(&domain.spec.domain), Some(&selector.to_owned())) {
-        true => Ok(()),
-        false => Err(format!(
-            "there is a Secret {} that has no key of {} with the selector {selector}: choose another selectorPrefix, or delete \
-             that Secret",
-            secret.name_any(),
-            domain.spec.domain
-        )),
+    if of == (Some(&domain.spec.domain), Some(&selector.to_owned())) {
+        Ok(())
+    } else {
+        Err(NameConflict::Secret {
+            name: secret.name_any(),
+            domain: domain.spec.domain.clone(),
+            selector: selector.into(),
+        })
     }
 }
 
@@ -268,7 +320,7 @@ async fn create(
     context: &Context,
     key_owner: &KeyOwner<'_>,
     object: &Value,
-) -> Result<Result<(), String>, Error> {
+) -> Result<Result<(), NameConflict>, Error> {
     let mut object = object.clone();
     object["apiVersion"] = json!(resource::API_VERSION);
     object["kind"] = json!("DkimKey");
@@ -287,16 +339,18 @@ async fn create(
 }
 
 /// Checks that a DkimKey belongs to this RelayDomain.
-fn check_key_owner(key: &DkimKey, domain: &str) -> Result<(), String> {
+fn check_key_owner(key: &DkimKey, domain: &str) -> Result<(), NameConflict> {
     let (name, owner) = (key.name_any(), &key.spec.domain_ref.name);
-    match owner == domain {
-        true => Ok(()),
-        false => Err(format!(
-            "the DkimKey {name} is of the RelayDomain {owner}, and a key of {domain} with the selector {} would have the same \
-             name: choose another selector",
-            name.strip_prefix(&format!("{domain}-")).unwrap_or(&name)
-        )),
+    if owner == domain {
+        return Ok(());
     }
+    let selector = name.strip_prefix(&format!("{domain}-")).unwrap_or(&name);
+    Err(NameConflict::DkimKey {
+        selector: selector.into(),
+        owner: owner.clone(),
+        domain: domain.into(),
+        name,
+    })
 }
 
 #[cfg(test)]
@@ -314,7 +368,9 @@ mod tests {
         }))
         .expect("a key");
         assert_eq!(check_key_owner(&key, "a-b"), Ok(()));
-        let text = check_key_owner(&key, "a").expect_err("it is of a-b");
+        let text = check_key_owner(&key, "a")
+            .expect_err("it is of a-b")
+            .to_string();
         assert!(
             text.contains("selector b-c") && text.contains("choose another"),
             "{text}"
@@ -350,7 +406,9 @@ mod tests {
             secret("a.example", "c"),
             Secret::default(),
         ] {
-            let text = check_secret_owner(&other, &domain, "b-c").expect_err("it is of another");
+            let text = check_secret_owner(&other, &domain, "b-c")
+                .expect_err("it is of another")
+                .to_string();
             assert!(text.contains("choose another selectorPrefix"), "{text}");
         }
     }

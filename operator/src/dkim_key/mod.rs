@@ -150,7 +150,9 @@ async fn ensure_keys(
                     let made = keymaker::import(context, order, public.algorithm, selector, secret)
                         .await?;
                     changed |= made.is_ok();
-                    observed.problems.extend(made.err());
+                    observed
+                        .problems
+                        .extend(made.err().map(|conflict| conflict.to_string()));
                 }
                 Err(text) => observed.problems.push(format!(
                     "{}: the Secret {} cannot be used: {text}",
@@ -165,14 +167,17 @@ async fn ensure_keys(
         let taken = |selector: &str| keys.iter().any(|key| key.selector == selector);
         // A wildcard's records share a zone with those of its parent domain, so they need a
         // different prefix.
-        let prefix = match order.domain.spec.domain.starts_with('*') {
-            true => format!("{}w", dkim.selector_prefix),
-            false => dkim.selector_prefix.clone(),
+        let prefix = if order.domain.spec.domain.starts_with('*') {
+            format!("{}w", dkim.selector_prefix)
+        } else {
+            dkim.selector_prefix.clone()
         };
         let selector = resource::dkim::selector(&prefix, &day, algorithm, taken);
         let made = keymaker::create_key(context, order, algorithm, &selector).await?;
         changed |= made.is_ok();
-        observed.problems.extend(made.err());
+        observed
+            .problems
+            .extend(made.err().map(|conflict| conflict.to_string()));
     }
     Ok(changed)
 }

@@ -11,7 +11,7 @@ use resource::{
     ConditionStatus, DkimKey, DkimKeyStatus, DnsState, KeyCheck, KeyPhase, KeySource, RelayCluster,
 };
 
-use super::keymaker::{self, KeyOwner};
+use super::keymaker::{self, KeyOwner, KeySecretError};
 use super::verify::{self, RecordCheck, RecordCheckCache};
 use crate::conditions::{find, is_true};
 use crate::context::Context;
@@ -35,7 +35,7 @@ pub struct ObservedKey {
     /// The key's Secret, if it exists.
     pub secret: Option<Secret>,
     /// The public key, or why the Secret is unusable.
-    pub public: Result<PublicKey, String>,
+    pub public: Result<PublicKey, KeySecretError>,
     /// The result of the DNS check.
     pub dns_check: RecordCheck,
     /// The input to the key lifecycle state machine.
@@ -118,11 +118,11 @@ pub async fn imported(
     context: &Context,
     namespace: &str,
     secret: &str,
-) -> Result<Result<PublicKey, String>, Error> {
+) -> Result<Result<PublicKey, KeySecretError>, Error> {
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     Ok(match lookup::get(&secrets, secret).await? {
         Some(secret) => keymaker::public_key(&secret),
-        None => Err("it is not there".into()),
+        None => Err(KeySecretError::NotFound),
     })
 }
 
@@ -130,12 +130,15 @@ fn one(object: DkimKey, secret: Option<Secret>) -> ObservedKey {
     let status = object.status.clone().unwrap_or_default();
     let public = match &secret {
         Some(secret) => keymaker::public_key(secret),
-        None => Err("it is not there".into()),
+        None => Err(KeySecretError::NotFound),
     };
     // A Secret whose algorithm has changed holds a different key.
-    let public = public.and_then(|public| match public.algorithm == object.spec.algorithm {
-        true => Ok(public),
-        false => Err(format!("it holds a key of {:?}", public.algorithm)),
+    let public = public.and_then(|public| {
+        if public.algorithm == object.spec.algorithm {
+            Ok(public)
+        } else {
+            Err(KeySecretError::WrongAlgorithm(public.algorithm))
+        }
     });
     let mut state = state(&object, secret.as_ref());
     let public = match public {
@@ -189,15 +192,13 @@ fn is_recorded(status: &DkimKeyStatus, public: &PublicKey) -> bool {
 /// Handles a Secret that now holds a different key. A key that is not yet retiring starts over,
 /// because its new record has not been seen. Otherwise the old record is kept for signed mail still
 /// in transit.
-fn replaced(state: &mut KeyState, public: PublicKey) -> Result<PublicKey, String> {
+fn replaced(state: &mut KeyState, public: PublicKey) -> Result<PublicKey, KeySecretError> {
     match state.phase {
         KeyPhase::Pending | KeyPhase::Published | KeyPhase::Active | KeyPhase::Failed => {
             *state = KeyState::NEW;
             Ok(public)
         }
-        KeyPhase::Retiring | KeyPhase::Retired | KeyPhase::Revoked => {
-            Err("it holds another key than the one that signed".into())
-        }
+        KeyPhase::Retiring | KeyPhase::Retired | KeyPhase::Revoked => Err(KeySecretError::Replaced),
     }
 }
 

@@ -16,13 +16,14 @@ pub fn records(keys: &[ObservedKey]) -> Vec<DnsRecord> {
 fn record(one: &ObservedKey) -> Option<DnsRecord> {
     let spec = &one.object.spec;
     let void = matches!(one.key.state.phase, KeyPhase::Retired | KeyPhase::Revoked);
-    let (value, purpose, state) = match void {
-        true => (
+    let (value, purpose, state) = if void {
+        (
             REVOKED_RECORD.to_owned(),
             DnsPurpose::DKIMRevoked,
             one.dns_check.revoked,
-        ),
-        false => (record_text(one)?, DnsPurpose::DKIM, one.dns_check.state),
+        )
+    } else {
+        (record_text(one)?, DnsPurpose::DKIM, one.dns_check.state)
     };
     Some(DnsRecord {
         name: record_name(&spec.selector, &spec.domain),

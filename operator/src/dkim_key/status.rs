@@ -60,10 +60,11 @@ pub async fn apply_transition(
     one.key.state = state;
     write_key(context, order, one, now).await?;
     if made && one.secret.is_some() {
-        match over {
+        if over {
             // A private key that will never sign again is only a risk.
-            true => delete(&secrets(context, order), &one.object.spec.secret_name).await?,
-            false => annotate_secret(context, order, one, state).await?,
+            delete(&secrets(context, order), &one.object.spec.secret_name).await?
+        } else {
+            annotate_secret(context, order, one, state).await?
         }
     }
     if before != state.phase {
@@ -260,8 +261,8 @@ async fn report_transition(
         KeyPhase::Failed => format!(
             "{selector} signs no more: {}",
             match &one.public {
-                Ok(_) => &one.dns_check.text,
-                Err(text) => text,
+                Ok(_) => one.dns_check.text.clone(),
+                Err(error) => error.to_string(),
             }
         ),
     };
@@ -331,9 +332,10 @@ pub async fn write_domain(
             }),
     );
     let wanted = wish.dkim.is_some_and(|dkim| dkim.mode != DkimMode::Off);
-    let others = match trouble.is_empty() {
-        true => String::new(),
-        false => format!("; {}", trouble.join("; ")),
+    let others = if trouble.is_empty() {
+        String::new()
+    } else {
+        format!("; {}", trouble.join("; "))
     };
     match (wanted, active.is_empty()) {
         (false, _) => {

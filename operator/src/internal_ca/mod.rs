@@ -166,7 +166,8 @@ async fn read_source(
     };
     let (namespace, _) = namespace_and_name(cluster)?;
     let imported = match lookup::get(secrets, own).await? {
-        Some(found) => Ca::import(&pki::entries(&found), domain, SystemTime::now()),
+        Some(found) => Ca::import(&pki::entries(&found), domain, SystemTime::now())
+            .map_err(|error| error.to_string()),
         None => Err(format!(
             "it does not exist; create it in the namespace {namespace}"
         )),

@@ -112,7 +112,10 @@ async fn query_pod(pod: &Pod) -> NodeReport {
         return NodeReport::Silent("it has not started".into());
     };
     let loaded = LoadedCerts::query(SocketAddr::new(ip, names::ADMIN_PORT)).await;
-    loaded.map_or_else(NodeReport::Silent, NodeReport::Loaded)
+    loaded.map_or_else(
+        |error| NodeReport::Silent(error.to_string()),
+        NodeReport::Loaded,
+    )
 }
 
 impl ObservedNodes {

@@ -48,9 +48,10 @@ impl Missing {
                     .any(|reason| reason.text() == condition.reason)
             }),
         };
-        match before {
-            true => Missing::AsBefore,
-            false => Missing::Refuse,
+        if before {
+            Missing::AsBefore
+        } else {
+            Missing::Refuse
         }
     }
 

@@ -63,9 +63,10 @@ async fn apply_pool(
     let namespace = &name.namespace;
     // A queue whose volumes are deleted with it must drain first, so the delivery nodes may need to
     // outlive their pool.
-    let owners = match leftover::must_drain_queue(context, namespace, &name.cluster).await? {
-        true => json!([]),
-        false => ssa::owner(pool),
+    let owners = if leftover::must_drain_queue(context, namespace, &name.cluster).await? {
+        json!([])
+    } else {
+        ssa::owner(pool)
     };
     let Some(home) = home(context, name, &owners, conditions).await? else {
         return Ok(());

@@ -217,8 +217,9 @@ pub fn addresses(service: &Service) -> Vec<String> {
         .spec
         .as_ref()
         .and_then(|spec| spec.cluster_ips.clone());
-    match outside.is_empty() {
-        true => inside.unwrap_or_default(),
-        false => outside,
+    if outside.is_empty() {
+        inside.unwrap_or_default()
+    } else {
+        outside
     }
 }

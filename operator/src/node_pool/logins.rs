@@ -37,9 +37,10 @@ impl MissingAuth {
             None => find(&status.conditions, CONDITION)
                 .is_some_and(|said| said.reason == Reason::LoginNotStated.text()),
         };
-        match before {
-            true => MissingAuth::Offer,
-            false => MissingAuth::Require,
+        if before {
+            MissingAuth::Offer
+        } else {
+            MissingAuth::Require
         }
     }
 

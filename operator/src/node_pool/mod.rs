@@ -225,9 +225,10 @@ async fn apply_edge_pool(
     let careful = clients.source.trusts_connection_address()
         || all_pods_distrust_connections(context, name).await?;
     let existing = clients.service;
-    let opening = match careful {
-        true => edge::Exposure::Now,
-        false => edge::Exposure::later(existing.as_ref()),
+    let opening = if careful {
+        edge::Exposure::Now
+    } else {
+        edge::Exposure::later(existing.as_ref())
     };
     let wanted = pool.spec.service.type_;
     if opening.type_of(wanted) != wanted {

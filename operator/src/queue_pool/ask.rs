@@ -76,28 +76,56 @@ pub struct Node {
     pub leads: usize,
 }
 
+/// Why the queue's state is unknown.
+#[derive(Debug, thiserror::Error)]
+pub enum QueryError {
+    /// No queue pod is running, so no query was sent.
+    #[error("no queue node runs")]
+    NotRunning,
+    /// The nodes did not respond in time.
+    #[error("no answer for {} s", TIMEOUT.as_secs())]
+    Timeout,
+    /// The client knows no node's address.
+    #[error("no node is known")]
+    NoNodes,
+    /// Every node failed. Holds the last failure.
+    #[error("{address}: {error}")]
+    Node {
+        /// The node's address.
+        address: String,
+        /// The failure.
+        error: Box<dyn std::error::Error + Send + Sync>,
+    },
+}
+
 /// Queries the control group's leader, or each node if there is no leader.
 ///
 /// # Errors
 /// Fails if no node responds.
-pub async fn query_queue(admin: &AdminClient) -> Result<QueueReport, String> {
+pub async fn query_queue(admin: &AdminClient) -> Result<QueueReport, QueryError> {
     if let Ok(Ok(members)) = tokio::time::timeout(TIMEOUT, admin.members()).await {
         return Ok(from_members(&members));
     }
     let statuses = tokio::time::timeout(TIMEOUT, admin.statuses())
         .await
-        .map_err(|_| format!("no answer for {} s", TIMEOUT.as_secs()))?;
-    let mut last = "no node is known".to_owned();
+        .map_err(|_| QueryError::Timeout)?;
+    let mut last = QueryError::NoNodes;
     let mut answered = Vec::new();
     for (address, status) in statuses {
         match status {
             Ok(status) => answered.push(status),
-            Err(error) => last = format!("{address}: {error}"),
+            Err(error) => {
+                last = QueryError::Node {
+                    address,
+                    error: error.into(),
+                }
+            }
         }
     }
-    match answered.is_empty() {
-        true => Err(last),
-        false => Ok(merge_statuses(&answered)),
+    if answered.is_empty() {
+        Err(last)
+    } else {
+        Ok(merge_statuses(&answered))
     }
 }
 

@@ -90,9 +90,10 @@ pub fn termination_reason(pod: &Pod) -> String {
     let reason = non_empty(status.and_then(|status| status.reason.as_ref()));
     let message = non_empty(status.and_then(|status| status.message.as_ref()));
     let words: Vec<String> = reason.into_iter().chain(message).collect();
-    match words.is_empty() {
-        true => "no reason is given".into(),
-        false => words.join(": "),
+    if words.is_empty() {
+        "no reason is given".into()
+    } else {
+        words.join(": ")
     }
 }
 

@@ -26,9 +26,10 @@ pub fn readiness(
     let before = parts.pool.status.clone().unwrap_or_default();
     let queue = seen.observed.queue.clone().unwrap_or_default();
     let pod = |node: &u64| seen.observed.pods.get(node).filter(|pod| !pod.terminating);
-    let pods: Vec<_> = match queue.members.is_empty() {
-        true => seen.observed.pods.keys().filter_map(pod).collect(),
-        false => queue.members.keys().filter_map(pod).collect(),
+    let pods: Vec<_> = if queue.members.is_empty() {
+        seen.observed.pods.keys().filter_map(pod).collect()
+    } else {
+        queue.members.keys().filter_map(pod).collect()
     };
     let hash = build::hash(parts);
     let ready = pods.iter().filter(|pod| pod.ready).count();

@@ -122,9 +122,10 @@ pub fn extra_pool(name: &PoolName, queue: &str) -> PoolName {
 /// Returns the pool name of the extra delivery nodes for `queue`.
 pub fn extra_pool_name(pool: &str, queue: &str) -> String {
     let name = format!("{pool}-to-{queue}");
-    match name.len() <= EXTRA_POOL_NAME_MAX {
-        true => name,
-        false => format!("to-{}", names::digest(&name)),
+    if name.len() <= EXTRA_POOL_NAME_MAX {
+        name
+    } else {
+        format!("to-{}", names::digest(&name))
     }
 }
 
@@ -223,12 +224,12 @@ async fn scan(files: &Api<ConfigMap>, context: &Context) -> Result<(), Error> {
             pool: labels.get(names::POOL).cloned().unwrap_or_default(),
             component: Component::Delivery,
         };
-        let looked = match file.annotations().contains_key(names::LAST_DECLARED) {
-            true => reconcile_orphaned_trust(context, &name).await,
-            false if file.name_any() == name.object() => {
-                reconcile_orphaned_nodes(context, &name).await
-            }
-            false => continue,
+        let looked = if file.annotations().contains_key(names::LAST_DECLARED) {
+            reconcile_orphaned_trust(context, &name).await
+        } else if file.name_any() == name.object() {
+            reconcile_orphaned_nodes(context, &name).await
+        } else {
+            continue;
         };
         outcome = looked.and(outcome);
     }

@@ -234,11 +234,12 @@ async fn plan_and_execute(
     let queue = context.queue(&name.namespace, &name.cluster, &address, ca)?;
     let admin = queue.admin();
     // Without a running node, the query would only time out.
-    let answer = match observe::any_running(&pods(context, pool).await?) {
-        true => ask::query_queue(&admin).await,
-        false => Err("no queue node runs".into()),
+    let answer = if observe::any_running(&pods(context, pool).await?) {
+        ask::query_queue(&admin).await
+    } else {
+        Err(ask::QueryError::NotRunning)
     };
-    let unreachable = answer.as_ref().err().cloned();
+    let unreachable = answer.as_ref().err().map(ToString::to_string);
     let seen = observe::observe(
         &context.client,
         name,

@@ -214,12 +214,13 @@ fn wait_for_queue(desired: &Desired, observed: &Observed) -> Step {
     let broken: Vec<String> = broken(desired, observed)
         .map(|node| node.to_string())
         .collect();
-    Step::Wait(match broken.is_empty() {
-        true => "the queue does not answer yet".into(),
-        false => format!(
+    Step::Wait(if broken.is_empty() {
+        "the queue does not answer yet".into()
+    } else {
+        format!(
             "the queue does not answer; pods of these nodes are out of date and stay, for it may need them: {}; delete one to have it made anew",
             broken.join(", ")
-        ),
+        )
     })
 }
 
@@ -252,11 +253,12 @@ fn wait_for_termination(observed: &Observed, queue: &Queue) -> Option<Step> {
 
 /// Returns the wait message for a terminating pod, with advice if it is overdue.
 fn termination_message(node: u64, pod: &Pod) -> String {
-    match pod.overdue {
-        true => format!(
+    if pod.overdue {
+        format!(
             "the pod of node {node} does not end: if its Kubernetes node is dead, delete that Node object"
-        ),
-        false => format!("the pod of node {node} ends"),
+        )
+    } else {
+        format!("the pod of node {node} ends")
     }
 }
 
@@ -285,9 +287,10 @@ fn membership(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<S
     if let Some((node, _)) = members.rfind(|(node, member)| member.joining && !lost.contains(node))
     {
         // A joining node holds no replicas, so it can be removed safely if it is no longer wanted.
-        return Some(match healthy > desired.replicas {
-            true => Step::RemoveNode { node: *node },
-            false => Step::Wait(format!("node {node} joins")),
+        return Some(if healthy > desired.replicas {
+            Step::RemoveNode { node: *node }
+        } else {
+            Step::Wait(format!("node {node} joins"))
         });
     }
     if healthy < desired.replicas {
@@ -326,9 +329,10 @@ fn membership(desired: &Desired, observed: &Observed, queue: &Queue) -> Option<S
             })
         };
         let node = victim.or_else(|| crowded().map(|(node, _)| *node))?;
-        return Some(match queue.settled || down.is_some() {
-            true => Step::RemoveNode { node },
-            false => Step::Wait("copies are brought in step before a node goes".into()),
+        return Some(if queue.settled || down.is_some() {
+            Step::RemoveNode { node }
+        } else {
+            Step::Wait("copies are brought in step before a node goes".into())
         });
     }
     None

@@ -10,7 +10,6 @@ use message::Mailbox;
 use sasl::Verifier;
 
 use crate::addresses::AddressPattern;
-use crate::catalog::Catalog;
 use crate::wildcard::Declarations;
 
 /// An account that logs in to submit mail.
@@ -92,9 +91,9 @@ impl fmt::Debug for Account {
 /// Accounts indexed by username and by ServiceAccount.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Accounts {
-    by_username: HashMap<String, Arc<Account>>,
+    pub by_username: HashMap<String, Arc<Account>>,
     /// By `namespace/name` of the ServiceAccount.
-    by_service_account: HashMap<String, Arc<Account>>,
+    pub by_service_account: HashMap<String, Arc<Account>>,
 }
 
 impl Accounts {
@@ -114,33 +113,4 @@ impl Accounts {
 /// Lowercases a username for case-insensitive comparison.
 pub(crate) fn normalize_username(username: &str) -> String {
     username.to_lowercase()
-}
-
-impl Catalog {
-    /// The account that logs in with this name, in any letter case.
-    pub fn account(&self, username: &str) -> Option<&Arc<Account>> {
-        self.accounts.by_username.get(&normalize_username(username))
-    }
-
-    /// The account that logs in with the tokens of a ServiceAccount.
-    pub fn account_by_service_account(
-        &self,
-        namespace: &str,
-        service_account: &str,
-    ) -> Option<&Arc<Account>> {
-        let name = format!("{namespace}/{service_account}");
-        self.accounts.by_service_account.get(&name)
-    }
-
-    /// Returns true if at least one account exists.
-    pub fn has_accounts(&self) -> bool {
-        !self.accounts.by_username.is_empty()
-    }
-
-    /// All accounts, in the order of their names.
-    pub fn accounts(&self) -> impl Iterator<Item = &Arc<Account>> {
-        let mut all: Vec<_> = self.accounts.by_username.iter().collect();
-        all.sort_by_key(|(name, _)| *name);
-        all.into_iter().map(|(_, account)| account)
-    }
 }

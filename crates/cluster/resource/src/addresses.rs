@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use message::{Host, Mailbox};
 
+use crate::validate::DomainError;
 use crate::wildcard::{covers, parse_declared};
 
 /// A pattern that matches email addresses.
@@ -21,23 +22,35 @@ pub enum AddressPattern {
     },
 }
 
+/// An invalid [`AddressPattern`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AddressPatternError {
+    /// The input has an `@` but is not a mail address with a domain.
+    #[error(
+        "`{0}` is neither an address nor a domain; write one like ann@shop.example, or \
+         shop.example"
+    )]
+    Address(String),
+    /// The input has no local part and is not a domain.
+    #[error(transparent)]
+    Domain(#[from] DomainError),
+}
+
 impl AddressPattern {
     /// Parses `shop.example`, `*.shop.example` or `ann@shop.example`.
     ///
     /// # Errors
     /// Returns a message that describes the expected format.
-    pub fn parse(text: &str) -> Result<AddressPattern, String> {
+    pub fn parse(text: &str) -> Result<AddressPattern, AddressPatternError> {
         // Other programs write a domain as `@shop.example` or `*@shop.example`.
         let local = text.strip_prefix('*').unwrap_or(text);
         let bare = local.strip_prefix('@').unwrap_or(text);
         if !bare.contains('@') {
-            return parse_declared(bare).map(|domain| AddressPattern::Domain(domain.into()));
+            return Ok(AddressPattern::Domain(parse_declared(bare)?.into()));
         }
         let mailbox = Mailbox::parse(bare, true).ok();
         let mailbox = mailbox.filter(|mailbox| matches!(mailbox.host(), Host::Domain(_)));
-        let mailbox = mailbox.ok_or_else(|| {
-            format!("`{text}` is neither an address nor a domain; write one like ann@shop.example, or shop.example")
-        })?;
+        let mailbox = mailbox.ok_or_else(|| AddressPatternError::Address(text.into()))?;
         Ok(AddressPattern::Address {
             local: mailbox.local().to_lowercase().into(),
             domain: mailbox.destination().as_str().into(),

@@ -7,10 +7,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::catalog::Catalog;
+use crate::decode::DecodeError;
 use crate::delivery_settings::DeliverySettings;
 use crate::document::{Audience, Document, DocumentKey, DocumentKind};
 use crate::edge_settings::EdgeSettings;
-use crate::encode::{self, FieldError, ResourceId};
+use crate::encode::{self, FieldErrors, ResourceId};
 use crate::hostname::parse_hostname;
 use crate::kind::{DeliveryPoolSpec, EdgePoolSpec};
 use crate::route::SmartHost;
@@ -38,18 +39,15 @@ impl AppliedPool {
     ///
     /// # Errors
     /// Returns the reason the document is unusable.
-    pub fn read(key: &DocumentKey, body: &[u8]) -> Result<AppliedPool, String> {
-        let text = |faults: Vec<FieldError>| {
-            let texts: Vec<String> = faults.iter().map(ToString::to_string).collect();
-            texts.join("; ")
-        };
+    pub(crate) fn read(key: &DocumentKey, body: &[u8]) -> Result<AppliedPool, DecodeError> {
         if key.kind == DocumentKind::EdgePool {
             let spec: EdgePoolSpec = parse(body)?;
-            let settings = encode::edge_pool(&spec).map_err(text)?;
+            let settings = encode::edge_pool(&spec).map_err(FieldErrors)?;
             return Ok(AppliedPool::Edge(settings.into(), hostname(spec.hostname)));
         }
         let spec: DeliveryPoolSpec = parse(body)?;
-        let (settings, hosts) = encode::delivery_pool(&key.namespace, &spec).map_err(text)?;
+        let (settings, hosts) =
+            encode::delivery_pool(&key.namespace, &spec).map_err(FieldErrors)?;
         Ok(AppliedPool::Delivery(
             settings.named(&key.name).into(),
             hostname(spec.egress.hostname),
@@ -72,9 +70,8 @@ impl AppliedPool {
     }
 }
 
-fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
-    serde_json::from_slice(body)
-        .map_err(|error| format!("this program cannot read the pool ({error}); upgrade the node"))
+fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, DecodeError> {
+    serde_json::from_slice(body).map_err(DecodeError::Pool)
 }
 
 fn hostname(written: Option<String>) -> Option<Arc<str>> {

@@ -6,24 +6,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use message::AddressDetail;
+use message::{AddressDetail, Mailbox};
 
-use crate::account::Accounts;
+use crate::account::{Account, Accounts, normalize_username};
 use crate::address_scope::{ForbiddenAddress, check_next_hop};
 use crate::ca_bundle::CaBundle;
 use crate::delivery_settings::{DEFAULT_POOL, DeliverySettings};
+use crate::document::DocumentKey;
 use crate::edge_settings::EdgeSettings;
 use crate::kind::{EventSettings, RetrySpec, SuppressionSettings, Verification};
 use crate::pacing::{Pacing, SharedLimits};
-use crate::reach::RecipientRestrictions;
+use crate::reach::{RecipientDisposition, RecipientRestrictions};
 use crate::recipients::Recipients;
+use crate::retired::RETIREMENT_GRACE_MS;
 use crate::return_path::ReturnPaths;
 use crate::route::{RetiredRoute, RetiredSender, SmartHost};
-use crate::sink::Sink;
+use crate::sink::{Sink, SinkSecrets};
 use crate::target::Target;
-use crate::tenancy::RemovedDeclarations;
+use crate::tenancy::{AcceptanceInfo, RemovedDeclarations};
 use crate::token_issuer::TokenIssuer;
-use crate::wildcard::Declarations;
+use crate::wildcard::{Declarations, covers, owning_declarations};
+
+/// Kubernetes renews a pod's token after a day at the latest, so no pod needs a longer one.
+const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_secs(86_400);
 
 /// Settings of a domain that accepts inbound mail.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -442,5 +447,159 @@ impl Catalog {
                 &allowed.principal,
             )
         })
+    }
+
+    /// The account that logs in with this name, in any letter case.
+    pub fn account(&self, username: &str) -> Option<&Arc<Account>> {
+        self.accounts.by_username.get(&normalize_username(username))
+    }
+
+    /// The account that logs in with the tokens of a ServiceAccount.
+    pub fn account_by_service_account(
+        &self,
+        namespace: &str,
+        service_account: &str,
+    ) -> Option<&Arc<Account>> {
+        let name = format!("{namespace}/{service_account}");
+        self.accounts.by_service_account.get(&name)
+    }
+
+    /// Returns true if at least one account exists.
+    pub fn has_accounts(&self) -> bool {
+        !self.accounts.by_username.is_empty()
+    }
+
+    /// All accounts, in the order of their names.
+    pub fn accounts(&self) -> impl Iterator<Item = &Arc<Account>> {
+        let mut all: Vec<_> = self.accounts.by_username.iter().collect();
+        all.sort_by_key(|(name, _)| *name);
+        all.into_iter().map(|(_, account)| account)
+    }
+
+    /// Returns the maximum lifetime of a token that may log in.
+    pub fn token_lifetime_max(&self) -> Duration {
+        self.token_lifetime_max.unwrap_or(TOKEN_LIFETIME_DEFAULT)
+    }
+
+    /// Returns the issuer of ServiceAccount tokens, or `None` if token logins are unavailable.
+    pub fn token_issuer(&self) -> Option<&TokenIssuer> {
+        self.token_issuer.as_ref()
+    }
+
+    /// The tenant with the nearest declaration of a domain or of one above it. `*` owns nothing.
+    pub fn owner_of(&self, domain: &str) -> Option<&str> {
+        self.declared.owner(domain).map(|owner| &*owner.tenant)
+    }
+
+    /// Whether the keys of the tenant's declaration `declared` may sign a message whose author is
+    /// in the domain `author`: it was in force at the acceptance, and no other tenant's was nearer.
+    pub fn may_sign(&self, declared: &str, author: &str, accepted: AcceptanceInfo<'_>) -> bool {
+        let is_other = |tenant: &str| tenant != accepted.tenant;
+        let is_taken = |nearer: String| {
+            let live = self.declared.named(&nearer);
+            let mut removed = self.removed.removals(&nearer);
+            live.is_some_and(|live| is_other(&live.tenant))
+                || removed.any(|(tenant, at_ms)| is_other(tenant) && accepted.at_ms <= at_ms)
+        };
+        let mut nearer = owning_declarations(author).take_while(|nearer| nearer != declared);
+        self.was_in_force(declared, accepted) && !nearer.any(is_taken)
+    }
+
+    fn was_in_force(&self, declared: &str, accepted: AcceptanceInfo<'_>) -> bool {
+        let live = self.declared.named(declared);
+        if live.is_some_and(|live| live.outbound && *live.tenant == *accepted.tenant) {
+            return true;
+        }
+        // Edges learn of a removal with a delay. If only this declaration permitted the sender, the
+        // accepting edge had stale config.
+        let sender = accepted.sender_domain;
+        let edge_was_behind =
+            covers(declared, sender) && self.outbound_declaration(sender).is_none();
+        let grace_ms = if edge_was_behind {
+            RETIREMENT_GRACE_MS
+        } else {
+            0
+        };
+        let mut removed = self.removed.removals(declared);
+        !removed.any(|(tenant, at_ms)| {
+            tenant == accepted.tenant && accepted.at_ms > at_ms.saturating_add(grace_ms)
+        })
+    }
+
+    /// Adds a return path, unless the nearest declaration of its domain is another tenant's.
+    pub(crate) fn add_return_path(
+        &mut self,
+        tenant: &Arc<str>,
+        sender: &Arc<str>,
+        domain: &Arc<str>,
+    ) {
+        if self.owner_of(domain) == Some(tenant) {
+            self.return_paths
+                .by_sender
+                .insert(sender.clone(), domain.clone());
+            self.return_paths
+                .tenants
+                .insert(domain.clone(), tenant.clone());
+        }
+    }
+
+    /// The return path domain for a tenant's mail from a domain (lower-case A-label), if it has
+    /// one.
+    pub fn return_path_domain(&self, tenant: &str, sender_domain: &str) -> Option<&str> {
+        let declared = self.declared.sender(sender_domain)?;
+        let domain = self.return_paths.by_sender.get(&declared.domain)?;
+        (*declared.tenant == *tenant).then_some(&**domain)
+    }
+
+    /// The declared sender domains that have a return path domain, in order, each with that domain.
+    pub fn return_paths(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.return_paths
+            .by_sender
+            .iter()
+            .map(|(sender, domain)| (&**sender, &**domain))
+    }
+
+    /// The tenant that uses a domain (lower-case A-label) for return paths.
+    pub fn return_path_tenant(&self, domain: &str) -> Option<&str> {
+        self.return_paths
+            .tenants
+            .get(domain)
+            .map(|tenant| &**tenant)
+    }
+
+    /// The server that `delivery.catch` names.
+    pub fn inbox(&self) -> Option<&Target> {
+        self.reachable.catch.as_ref()
+    }
+
+    /// Returns how mail to `recipient` is handled under the RelayCluster's `spec.delivery`.
+    pub fn recipient_disposition(&self, recipient: &Mailbox) -> RecipientDisposition {
+        let RecipientRestrictions {
+            only_to,
+            redirect_to,
+            catch,
+        } = &self.reachable;
+        let is_named = only_to.iter().any(|one| one.covers(recipient));
+        match redirect_to {
+            _ if is_named => RecipientDisposition::Open,
+            _ if catch.is_some() => RecipientDisposition::Caught,
+            Some(to) if to == recipient => RecipientDisposition::Open,
+            Some(to) => RecipientDisposition::Redirected(to.to_string().into()),
+            None if only_to.is_empty() => RecipientDisposition::Open,
+            None => RecipientDisposition::Bounce,
+        }
+    }
+
+    /// The EventSinks, ordered by namespace and name.
+    pub fn sinks(&self) -> impl Iterator<Item = &Arc<Sink>> {
+        self.sinks.iter()
+    }
+
+    /// Gives each sink the secrets that are found under its [`SinkSecrets::key`].
+    pub fn set_sink_secrets(&mut self, find: impl Fn(&DocumentKey) -> Option<SinkSecrets>) {
+        for sink in &mut self.sinks {
+            let secrets = find(&SinkSecrets::key(&sink.namespace, &sink.name));
+            Arc::make_mut(sink).secrets = secrets;
+        }
     }
 }

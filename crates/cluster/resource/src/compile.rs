@@ -1,35 +1,38 @@
 //! Compiles a directory's resources to documents and validates them against each other.
 
-mod accounts;
-mod history;
-mod pacing;
-mod secrets;
-
-pub use history::SinkFile;
-pub use secrets::{CaFile, CredentialFile};
-
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 
 use ipnet::IpNet;
+use sasl::Verifier;
 
-use crate::applied_pool;
+use crate::account::normalize_username;
+use crate::account_claims::SenderDomains;
+use crate::addresses::AddressPattern;
+use crate::ca_bundle::CaBundle;
 use crate::catalog::Catalog;
 use crate::delivery_settings::DeliverySettings;
 use crate::document::{Document, DocumentKey, DocumentKind};
 use crate::edge_settings::EdgeSettings;
-use crate::encode::{self, FieldError, ResourceSource};
+use crate::encode::{self, AccountSecret, FieldError, ResourceSource};
 use crate::error::{InvalidResources, Problem};
 use crate::hostname::parse_hostname;
 use crate::kind::{
-    DkimMode, DomainOwnership, RelayClusterSpec, RelayDomainSpec, SubmissionAccountSpec,
+    DEFAULT_NAMESPACE, DkimMode, DomainOwnership, PacingSpec, RelayClusterSpec, RelayDomainSpec,
+    SmartHostSpec, SubmissionAccountSpec,
 };
-use crate::ownership::{Cluster, NAMESPACE_NAME_LABEL, Refusal, admits, disallowed_networks};
+use crate::ownership::{
+    Cluster, NAMESPACE_NAME_LABEL, Refusal, admits, disallowed_networks, foreign_sender,
+};
 use crate::parse::{self, Resource, SourceLocation, parse_file};
 use crate::route::SmartHost;
+use crate::sink::SinkSecrets;
 use crate::table::Documents;
+use crate::target::qualified_name;
 use crate::validate::parse_network;
-use crate::wildcard::{EVERY_DOMAIN, apex, parse_declared};
+use crate::wildcard::{EVERY_DOMAIN, apex, parse_declared, wildcards_of};
+use crate::{applied_pool, return_path};
 
 /// The compiled resources of a directory.
 #[derive(Clone, Debug, Default)]
@@ -95,6 +98,45 @@ pub struct AccountFile {
     pub secret_name: String,
     /// The account's spec.
     pub spec: SubmissionAccountSpec,
+}
+
+/// The login of a smart host, in the files of the directory `secrets/<secret_name>`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CredentialFile {
+    /// Namespace of the resource that references the credential.
+    pub namespace: String,
+    /// The directory under `secrets/` that holds the credential.
+    pub secret_name: String,
+}
+
+/// A CA bundle in the file `secrets/<secret_name>/ca.crt`.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CaFile {
+    /// Namespace of the resource that names it.
+    pub namespace: String,
+    /// The directory under `secrets/` that holds the bundle.
+    pub secret_name: String,
+    /// The caller fills this in, because the compiler reads no files.
+    pub bundle: Option<CaBundle>,
+}
+
+impl CaFile {
+    /// Returns the bundle's name and content as a catalog entry.
+    pub(super) fn entry(&self) -> (Arc<str>, Option<CaBundle>) {
+        let name = qualified_name(&self.namespace, &self.secret_name);
+        (name, self.bundle.clone())
+    }
+}
+
+/// An EventSink whose secrets are in the directory `secrets/<secret_name>`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SinkFile {
+    /// Its [`SinkSecrets::key`].
+    pub key: DocumentKey,
+    /// The directory under `secrets/` that holds the secrets.
+    pub secret_name: String,
+    /// The caller fills this in, because the compiler reads no files.
+    pub secrets: Option<SinkSecrets>,
 }
 
 impl Compiled {
@@ -225,11 +267,12 @@ impl<'a> Compiler<'a> {
         self.compiled.ca_files.sort();
         self.compiled.ca_files.dedup();
         self.compiled.documents.sort_by(|a, b| a.key.cmp(&b.key));
-        match self.problems.is_empty() {
-            true => Ok(self.compiled),
-            false => Err(InvalidResources {
+        if self.problems.is_empty() {
+            Ok(self.compiled)
+        } else {
+            Err(InvalidResources {
                 problems: self.problems,
-            }),
+            })
         }
     }
 
@@ -328,7 +371,11 @@ impl<'a> Compiler<'a> {
         let place = &document.place;
         let domain = match parse_declared(&spec.domain) {
             Ok(domain) => domain,
-            Err(text) => return self.problems.push(place.problem("spec.domain", text)),
+            Err(error) => {
+                return self
+                    .problems
+                    .push(place.problem("spec.domain", error.to_string()));
+            }
         };
         if let Some(first) = claims.get(&domain) {
             let resource = first.resource.as_deref().unwrap_or_default();
@@ -452,6 +499,219 @@ impl<'a> Compiler<'a> {
     ) -> Option<T> {
         record_faults(&mut self.problems, place, result)
     }
+
+    fn find_senders(&mut self, documents: &'a [parse::Document]) {
+        for document in documents {
+            if let Resource::SubmissionAccount(spec) = &document.resource {
+                let senders = spec
+                    .senders
+                    .iter()
+                    .filter_map(|text| AddressPattern::parse(text).ok());
+                let tenant = document.tenant.as_str();
+                for sender in senders {
+                    for wildcard in covering_wildcards(sender.domain()) {
+                        self.senders.entry((tenant, wildcard)).or_insert(false);
+                    }
+                    self.senders.insert((tenant, sender.domain().into()), true);
+                }
+            }
+        }
+    }
+
+    /// Returns true if one of the tenant's accounts sends from the declared domain, or from one
+    /// that it covers.
+    fn has_account(&self, tenant: &str, declared: &str) -> bool {
+        let find = |domain: String| self.senders.get(&(tenant, domain)).copied();
+        find(declared.into()).is_some()
+            || covering_wildcards(declared).any(|it| find(it) == Some(true))
+    }
+
+    /// Compiles accounts. Runs after the domains, because it checks domain ownership.
+    fn accounts(&mut self, documents: &'a [parse::Document]) {
+        let domains = documents
+            .iter()
+            .filter_map(|document| match &document.resource {
+                Resource::RelayDomain(spec) => Some((document.tenant.as_str(), spec)),
+                _ => None,
+            });
+        let domains = SenderDomains::new(domains);
+        let mut names: HashMap<String, &SourceLocation> = HashMap::new();
+        for document in documents {
+            let Resource::SubmissionAccount(spec) = &document.resource else {
+                continue;
+            };
+            let (place, named) = (&document.place, document.named());
+            let secret = AccountSecret::default();
+            let username = encode::account_username(named, spec, &secret);
+            if let Some(first) = names.get(&normalize_username(&username)) {
+                let resource = first.resource.as_deref().unwrap_or_default();
+                let text = format!(
+                    "`{username}` is the name of {resource} in {} too; write another username here or there",
+                    first.at()
+                );
+                self.problems.push(place.problem("spec.username", text));
+            } else {
+                names.insert(normalize_username(&username), place);
+            }
+            let compiled = encode::submission_account(named, spec, &secret);
+            let compiled = self.faults(place, compiled);
+            self.compiled.documents.extend(compiled);
+            if !verifiers_share_salt(&spec.verifiers) {
+                let text = "it is hashed with another salt or other iterations than the first, so clients that log in by SCRAM are refused \
+                            with this password; `postroad account password` makes two that go together";
+                let problem = place.problem("spec.verifiers[1]", text);
+                self.compiled.warnings.push(problem);
+            }
+            if spec.service_account_name.is_some() {
+                let text = "there are ServiceAccounts on Kubernetes only; write verifiers, as `postroad account` makes them";
+                self.problems
+                    .push(place.problem("spec.serviceAccountName", text));
+            }
+            if let Some(secret_name) = &spec.secret_name {
+                self.compiled.accounts.push(AccountFile {
+                    namespace: document.tenant.clone(),
+                    name: document.name.clone(),
+                    secret_name: secret_name.clone(),
+                    spec: spec.clone(),
+                });
+            }
+            for refusal in domains.foreign_senders(&document.tenant, spec) {
+                self.problems
+                    .push(place.problem(refusal.field(), refusal.to_string()));
+            }
+        }
+    }
+
+    /// Records the CA bundles that a resource references.
+    fn ca_files<'s>(&mut self, document: &parse::Document, names: impl Iterator<Item = &'s str>) {
+        self.compiled.ca_files.extend(names.map(|name| CaFile {
+            namespace: document.tenant.clone(),
+            secret_name: name.to_owned(),
+            bundle: None,
+        }));
+    }
+
+    /// Records the smart host credentials whose files must be read.
+    fn credentials<'s>(
+        &mut self,
+        document: &parse::Document,
+        smart_hosts: impl Iterator<Item = &'s SmartHostSpec>,
+    ) {
+        let logins = smart_hosts.filter_map(|host| host.auth.as_ref());
+        let logins = logins.filter(|auth| !auth.uses_workload_identity());
+        let files = logins.map(|auth| CredentialFile {
+            namespace: document.tenant.clone(),
+            secret_name: auth.secret().to_owned(),
+        });
+        for file in files {
+            let first = self.logins.entry(file.secret_name.clone());
+            let first = first.or_insert_with(|| file.namespace.clone());
+            if *first != file.namespace {
+                let text = format!(
+                    "namespace {} logs in with secrets/{} too, for files have no namespace; choose another name if this is another account",
+                    first, file.secret_name
+                );
+                self.compiled
+                    .warnings
+                    .push(document.place.problem("spec", text));
+            }
+            self.compiled.credentials.extend([file]);
+        }
+    }
+
+    fn sinks(&mut self, documents: &[parse::Document]) {
+        let home = self.cluster.map_or(DEFAULT_NAMESPACE, |(home, _)| home);
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for document in documents {
+            let Resource::EventSink(spec) = &document.resource else {
+                continue;
+            };
+            let (place, tenant) = (&document.place, &document.tenant);
+            if let Some((namespace, cluster)) = self.cluster {
+                let labels = BTreeMap::from([(NAMESPACE_NAME_LABEL.to_owned(), tenant.clone())]);
+                if !admits(
+                    Cluster {
+                        namespace,
+                        access: &cluster.access,
+                    },
+                    tenant,
+                    &labels,
+                ) {
+                    let text = format!(
+                        "the RelayCluster does not admit namespace {tenant}; see its access.allowedNamespaces"
+                    );
+                    self.problems
+                        .push(place.problem("metadata.namespace", text));
+                }
+                if cluster.events.days == 0 {
+                    let text = "the sink gets no events, because history is off; set the RelayCluster's events.days";
+                    self.compiled.warnings.push(place.problem("", text));
+                }
+            }
+            let count = counts.entry(tenant).or_default();
+            let earlier = *count;
+            *count += 1;
+            let compiled = self.faults(
+                place,
+                encode::event_sink(document.named(), spec, home, earlier),
+            );
+            self.compiled.documents.extend(compiled);
+            self.compiled.sinks.push(SinkFile {
+                key: SinkSecrets::key(tenant, &document.name),
+                secret_name: spec.secret_name.clone(),
+                secrets: None,
+            });
+        }
+    }
+
+    /// Checks the fields of RelayDomains that name further domains: return paths and smart hosts'
+    /// senders.
+    fn named_domains(&mut self, documents: &[parse::Document]) {
+        let domains = documents
+            .iter()
+            .filter_map(|document| match &document.resource {
+                Resource::RelayDomain(spec) => Some((document, spec)),
+                _ => None,
+            });
+        let holders: HashMap<String, &str> = domains
+            .clone()
+            .filter_map(|(document, spec)| {
+                Some((parse_declared(&spec.domain).ok()?, document.tenant.as_str()))
+            })
+            .collect();
+        for (document, spec) in domains {
+            let is_foreign = |declared: &str| Some(*holders.get(declared)? != document.tenant);
+            if let Some((field, text)) = foreign_sender(spec, is_foreign) {
+                self.problems.push(document.place.problem(field, text));
+            }
+            let holds = |declared: &str| is_foreign(declared) == Some(false);
+            if let Err(error) = return_path::check(spec, holds) {
+                self.problems.push(
+                    document
+                        .place
+                        .problem(return_path::FIELD, error.to_string()),
+                );
+            }
+        }
+    }
+
+    fn warn_of_unused_pacing(&mut self, documents: &[parse::Document]) {
+        // A catalog can only be built from valid documents.
+        if !self.problems.is_empty() {
+            return;
+        }
+        for document in documents {
+            if let Resource::RelayCluster(spec) = &document.resource
+                && spec.pacing != PacingSpec::default()
+            {
+                for (field, text) in unused_pacing(&spec.pacing, &self.compiled.catalog()) {
+                    let field = format!("spec.pacing.{field}");
+                    let warning = document.place.problem(field, text);
+                    self.compiled.warnings.push(warning);
+                }
+            }
+        }
+    }
 }
 
 /// Parses a pool's hostname. Errors are ignored here, since pool validation reports them.
@@ -476,4 +736,64 @@ fn record_faults<T>(
             None
         }
     }
+}
+
+/// The wildcards that cover a domain.
+fn covering_wildcards(domain: &str) -> impl Iterator<Item = String> {
+    wildcards_of(domain).chain([EVERY_DOMAIN.to_owned()])
+}
+
+/// Returns true if all verifiers share a salt. SCRAM sends the salt before it is known which
+/// password the client has.
+fn verifiers_share_salt(verifiers: &[String]) -> bool {
+    let verifiers = verifiers.iter().map(|text| text.parse::<Verifier>());
+    let verifiers: Vec<Verifier> = verifiers.flatten().collect();
+    verifiers.windows(2).all(|two| two[0].shares_salt(&two[1]))
+}
+
+/// Returns the field path and a warning for each entry that cannot match.
+fn unused_pacing(spec: &PacingSpec, catalog: &Catalog) -> Vec<(String, String)> {
+    let mut found = Vec::new();
+    let tenants = catalog.known_names().tenants;
+    for (n, tenant) in spec.tenants.iter().enumerate() {
+        // A directory without RelayDomains may be applied beside others that have them.
+        if !tenants.is_empty() && !tenants.contains(&tenant.name) {
+            let text = format!(
+                "no RelayDomain in this directory has the namespace {}, so this entry matches none \
+                 of its mail; check the name",
+                tenant.name
+            );
+            found.push((format!("tenants[{n}].name"), text));
+        }
+    }
+    if !catalog.outbound_uses_mx(None) {
+        let text = |provider: &str, remedy: &str| {
+            format!(
+                "all outbound mail goes to a smart host, so none of it matches the provider \
+                 {provider}; {remedy}"
+            )
+        };
+        for (n, provider) in spec.providers.iter().enumerate() {
+            let remedy = "set `limits` of the smart host instead";
+            found.push((format!("providers[{n}]"), text(&provider.name, remedy)));
+        }
+        for (n, rule) in spec.replies.iter().enumerate() {
+            if let Some(provider) = &rule.provider {
+                let remedy = "leave `provider` out to match the smart host's replies";
+                found.push((format!("replies[{n}].provider"), text(provider, remedy)));
+            }
+        }
+    }
+    let rules = catalog.pacing().rules();
+    for (n, rule) in rules.iter().enumerate().take(spec.replies.len()) {
+        if let Some(earlier) = rules[..n].iter().find(|earlier| earlier.covers(rule)) {
+            let text = format!(
+                "the rule {} comes first and matches every reply that this one would; move this \
+                 rule before it",
+                earlier.name
+            );
+            found.push((format!("replies[{n}]"), text));
+        }
+    }
+    found
 }

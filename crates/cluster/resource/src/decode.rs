@@ -9,23 +9,107 @@ use message::{AddressDetail, Mailbox};
 use prost::Message;
 use sasl::Verifier;
 
-use crate::addresses::AddressPattern;
+use crate::addresses::{AddressPattern, AddressPatternError};
 use crate::catalog::{Inbound, RetrySchedule};
 use crate::document::{
-    AccountBody, ClusterBody, CredentialBody, DomainBody, KeyBody, LimitsBody, OutboundBody,
-    RetryBody,
+    AccountBody, ClusterBody, CredentialBody, DocumentKey, DomainBody, KeyBody, LimitsBody,
+    OutboundBody, RetryBody,
 };
-use crate::hostname::parse_hostname;
+use crate::encode::FieldErrors;
+use crate::hostname::{HostnameError, parse_hostname};
 use crate::kind::{DkimAlgorithm, EventSettings, RetrySpec, SuppressionSettings, Verification};
 use crate::pacing::Pacing;
 use crate::reach::RecipientRestrictions;
 use crate::recipients::Recipients;
+use crate::reply_rule::PatternError;
 use crate::route::SmartHost;
 use crate::seal::Sealed;
-use crate::smart_host;
+use crate::sink::UnknownEventKind;
+use crate::smart_host::{self, LoginError};
 use crate::target::decode_target;
-use crate::validate::{parse_label, parse_network};
+use crate::validate::{
+    DomainError, HostError, InvalidLabel, NetworkError, parse_label, parse_network,
+};
 use crate::wildcard::parse_declared;
+
+/// A document's body is not the protobuf message that its kind requires.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("its octets are no such document: {0}")]
+pub struct MalformedBody(#[from] prost::DecodeError);
+
+/// Why a node rejects a document.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DecodeError {
+    /// The protobuf encoding is invalid.
+    #[error(transparent)]
+    Body(#[from] MalformedBody),
+    /// A pool's spec fails validation.
+    #[error(transparent)]
+    PoolFields(#[from] FieldErrors),
+    /// A domain is invalid.
+    #[error(transparent)]
+    Domain(#[from] DomainError),
+    /// The relay's hostname is invalid.
+    #[error(transparent)]
+    Hostname(#[from] HostnameError),
+    /// A next hop is invalid.
+    #[error(transparent)]
+    Host(#[from] HostError),
+    /// A tenant or class name is invalid.
+    #[error(transparent)]
+    Label(#[from] InvalidLabel),
+    /// A network is invalid.
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+    /// A sender or recipient pattern is invalid.
+    #[error(transparent)]
+    AddressPattern(#[from] AddressPatternError),
+    /// A password verifier is invalid.
+    #[error(transparent)]
+    Verifier(#[from] sasl::VerifierError),
+    /// A smart host's login is unusable.
+    #[error(transparent)]
+    Login(#[from] LoginError),
+    /// The token issuer's key set is invalid.
+    #[error(transparent)]
+    Jwks(#[from] sasl::token::KeysError),
+    /// A newer version wrote the sink.
+    #[error(transparent)]
+    EventKind(#[from] UnknownEventKind),
+    /// A pool's JSON does not match this version's spec.
+    #[error("this program cannot read the pool ({0}); upgrade the node")]
+    Pool(serde_json::Error),
+    /// A node can use only one pool of each kind.
+    #[error("nodes use {used} and ignore {ignored}; remove one with `postroad apply --prune`")]
+    SecondPool {
+        used: Box<DocumentKey>,
+        ignored: Box<DocumentKey>,
+    },
+    /// A resolver is not a socket address.
+    #[error("resolver `{0}` is no address with a port")]
+    Resolver(String),
+    /// The redirect address is invalid.
+    #[error("`{address}`: {error}")]
+    RedirectTo {
+        address: String,
+        error: message::AddressError,
+    },
+    /// A reply rule has an invalid code.
+    #[error("reply rule {name}: {error}")]
+    ReplyRule { name: String, error: PatternError },
+    /// A port does not fit in 16 bits.
+    #[error("port {0} is not valid: ports are 1 to 65535")]
+    Port(u32),
+    /// A newer version wrote the target.
+    #[error("this program knows no TLS policy {0}; upgrade it")]
+    UnknownTlsPolicy(u32),
+    /// A newer version wrote the DKIM key.
+    #[error("this program knows no signing algorithm {0}; upgrade it")]
+    UnknownAlgorithm(u32),
+    /// The token issuer has no name or no supported key.
+    #[error("the issuer has no name, or publishes no key of a kind that this program knows")]
+    UnusableIssuer,
+}
 
 #[derive(Clone, Debug)]
 pub(crate) struct Cluster {
@@ -101,14 +185,14 @@ pub(crate) struct Limits {
     pub recipients: Option<u32>,
 }
 
-pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, String> {
-    M::decode(body).map_err(|error| format!("its octets are no such document: {error}"))
+pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, MalformedBody> {
+    M::decode(body).map_err(MalformedBody)
 }
 
-pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, String> {
+pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, DecodeError> {
     let resolver = |text: &String| {
         text.parse()
-            .map_err(|_| format!("resolver `{text}` is no address with a port"))
+            .map_err(|_| DecodeError::Resolver(text.clone()))
     };
     let reachable = reachable(&body)?;
     Ok(Cluster {
@@ -116,7 +200,7 @@ pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, String> {
             .resolvers
             .iter()
             .map(resolver)
-            .collect::<Result<_, String>>()?,
+            .collect::<Result<_, _>>()?,
         retry: body.retry.map(retry),
         log_addresses: match body.log_addresses {
             0 => AddressDetail::Full,
@@ -163,7 +247,7 @@ pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, String> {
     })
 }
 
-fn reachable(body: &ClusterBody) -> Result<RecipientRestrictions, String> {
+fn reachable(body: &ClusterBody) -> Result<RecipientRestrictions, DecodeError> {
     let only_to = body
         .declared_only_to()
         .iter()
@@ -174,7 +258,12 @@ fn reachable(body: &ClusterBody) -> Result<RecipientRestrictions, String> {
         catch: catch.transpose()?,
         redirect_to: match body.redirect_to.as_str() {
             "" => None,
-            to => Some(Mailbox::parse(to, true).map_err(|error| format!("`{to}`: {error}"))?),
+            to => Some(
+                Mailbox::parse(to, true).map_err(|error| DecodeError::RedirectTo {
+                    address: to.into(),
+                    error,
+                })?,
+            ),
         },
     })
 }
@@ -188,7 +277,7 @@ fn retry(body: RetryBody) -> RetrySchedule {
     })
 }
 
-pub(crate) fn domain(body: DomainBody) -> Result<Domain, String> {
+pub(crate) fn domain(body: DomainBody) -> Result<Domain, DecodeError> {
     let tenant: Arc<str> = parse_label(&body.tenant)?.into();
     let inbound = match body.inbound {
         None => None,
@@ -199,7 +288,7 @@ pub(crate) fn domain(body: DomainBody) -> Result<Domain, String> {
                 .targets
                 .iter()
                 .map(|target| decode_target(target, &tenant))
-                .collect::<Result<_, String>>()?,
+                .collect::<Result<_, _>>()?,
             recipients: Recipients::from_body(inbound.recipients),
             verification: Verification::from_number(inbound.verification),
         }),
@@ -225,7 +314,7 @@ pub(crate) fn domain(body: DomainBody) -> Result<Domain, String> {
                 .smart_hosts
                 .into_iter()
                 .map(|body| smart_host::from_body(body, &tenant))
-                .collect::<Result<_, String>>()?,
+                .collect::<Result<_, _>>()?,
         }),
     };
     Ok(Domain {
@@ -236,18 +325,14 @@ pub(crate) fn domain(body: DomainBody) -> Result<Domain, String> {
     })
 }
 
-pub(crate) fn signing_key(body: KeyBody) -> Result<Key, String> {
+pub(crate) fn signing_key(body: KeyBody) -> Result<Key, DecodeError> {
     Ok(Key {
         domain: parse_declared(body.signed_domain())?,
         selector: body.selector,
         algorithm: match body.algorithm {
             1 => DkimAlgorithm::RSA2048,
             2 => DkimAlgorithm::Ed25519,
-            other => {
-                return Err(format!(
-                    "this program knows no signing algorithm {other}; upgrade it"
-                ));
-            }
+            other => return Err(DecodeError::UnknownAlgorithm(other)),
         },
         active: body.active,
         sealed: Sealed {
@@ -258,15 +343,13 @@ pub(crate) fn signing_key(body: KeyBody) -> Result<Key, String> {
     })
 }
 
-pub(crate) fn login(body: AccountBody) -> Result<Login, String> {
+pub(crate) fn login(body: AccountBody) -> Result<Login, DecodeError> {
     let verifiers = body.verifiers.iter().map(|text| text.parse::<Verifier>());
     let networks = body.networks.iter().map(|text| parse_network(text));
     let senders = body.senders.iter().map(|text| AddressPattern::parse(text));
     Ok(Login {
         username: body.username.into(),
-        verifiers: verifiers
-            .collect::<Result<_, _>>()
-            .map_err(|error| error.to_string())?,
+        verifiers: verifiers.collect::<Result<_, _>>()?,
         senders: senders.collect::<Result<_, _>>()?,
         class: match body.class.as_str() {
             "" => None,

@@ -174,9 +174,10 @@ pub fn split(text: &str) -> String {
         parts.push(format!("\"{escaped}\""));
         rest = after;
     }
-    match parts.is_empty() {
-        true => "\"\"".into(),
-        false => parts.join(" "),
+    if parts.is_empty() {
+        "\"\"".into()
+    } else {
+        parts.join(" ")
     }
 }
 

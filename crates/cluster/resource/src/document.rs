@@ -109,9 +109,21 @@ impl fmt::Display for DocumentKey {
     }
 }
 
+/// An invalid [`DocumentKey`]. Each variant holds the input.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DocumentKeyError {
+    /// The kind is unknown, perhaps because a newer version wrote it.
+    #[error("`{0}`: this program knows no documents of that kind")]
+    UnknownKind(String),
+    /// The namespace or name is missing.
+    #[error("`{0}` is no key of a document: write Kind/namespace/name")]
+    Malformed(String),
+}
+
 impl FromStr for DocumentKey {
-    type Err = String;
-    fn from_str(text: &str) -> Result<DocumentKey, String> {
+    type Err = DocumentKeyError;
+
+    fn from_str(text: &str) -> Result<DocumentKey, DocumentKeyError> {
         let mut parts = text.splitn(3, '/');
         let kind = match parts.next() {
             Some("RelayCluster") => DocumentKind::RelayCluster,
@@ -125,19 +137,13 @@ impl FromStr for DocumentKey {
             Some("EventSink") => DocumentKind::EventSink,
             Some("SinkSecret") => DocumentKind::SinkSecret,
             Some("CaBundle") => DocumentKind::CaBundle,
-            _ => {
-                return Err(format!(
-                    "`{text}`: this program knows no documents of that kind"
-                ));
-            }
+            _ => return Err(DocumentKeyError::UnknownKind(text.into())),
         };
         match (parts.next(), parts.next()) {
             (Some(namespace), Some(name)) if !namespace.is_empty() && !name.is_empty() => {
                 Ok(DocumentKey::new(kind, namespace, name))
             }
-            _ => Err(format!(
-                "`{text}` is no key of a document: write Kind/namespace/name"
-            )),
+            _ => Err(DocumentKeyError::Malformed(text.into())),
         }
     }
 }

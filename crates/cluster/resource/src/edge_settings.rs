@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use crate::filters::{BlockListSettings, MilterSettings};
 use crate::kind::{AuthUse, ClientAddress, EdgeLimits, SmtpExtension, TlsMode};
-use crate::validate::parse_proxy_network;
+use crate::validate::{NetworkError, parse_proxy_network};
 
 /// Settings and limits of one edge node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,9 +109,9 @@ impl FromIterator<IpNet> for ProxyNetworks {
 
 /// Parses a list of networks separated by commas or whitespace.
 impl FromStr for ProxyNetworks {
-    type Err = String;
+    type Err = NetworkError;
 
-    fn from_str(text: &str) -> Result<ProxyNetworks, String> {
+    fn from_str(text: &str) -> Result<ProxyNetworks, NetworkError> {
         let words = text.split([',', ' ', '\t', '\n']);
         let words = words.filter(|word| !word.is_empty());
         words.map(parse_proxy_network).collect()
@@ -165,11 +165,17 @@ mod tests {
         }
         assert!("".parse::<ProxyNetworks>().unwrap().is_empty());
         let everybody = "10.0.0.0/8,0.0.0.0/0".parse::<ProxyNetworks>();
-        assert!(everybody.unwrap_err().contains("any address in a header"));
+        assert!(
+            everybody
+                .unwrap_err()
+                .to_string()
+                .contains("any address in a header")
+        );
         let address = "10.0.0.7".parse::<ProxyNetworks>();
         assert!(
             address
                 .unwrap_err()
+                .to_string()
                 .contains("write the network 10.0.0.7/32")
         );
     }

@@ -1,6 +1,7 @@
 //! Validates one resource and encodes it as a document for nodes. Validation always runs here,
 //! because an API server's rules are a separate implementation and may be older.
 
+use std::fmt::Display;
 use std::iter::Enumerate;
 use std::slice::Iter;
 
@@ -29,11 +30,16 @@ pub struct FieldError {
     pub text: String,
 }
 
-impl std::fmt::Display for FieldError {
+impl Display for FieldError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}: {}", self.field, self.text)
     }
 }
+
+/// All validation errors of one resource, displayed on one line.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
+pub struct FieldErrors(pub Vec<FieldError>);
 
 /// Where a resource comes from, which determines whether Service references work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,8 +76,10 @@ impl Validator {
     }
 
     /// Returns the value, or records the error and returns `None`.
-    pub fn value<T>(&mut self, field: &str, result: Result<T, String>) -> Option<T> {
-        result.map_err(|text| self.fault(field, text)).ok()
+    pub fn value<T>(&mut self, field: &str, result: Result<T, impl Display>) -> Option<T> {
+        result
+            .map_err(|error| self.fault(field, error.to_string()))
+            .ok()
     }
 
     /// Enumerates a list, recording an error if it has more than `max` entries.
@@ -88,12 +96,12 @@ impl Validator {
     }
 
     /// Parses each list entry and returns the valid ones. Errors are recorded with their index.
-    pub fn each<I, T>(
+    pub fn each<I, T, E: Display>(
         &mut self,
         field: &str,
         max: usize,
         list: &[I],
-        parse: impl Fn(&I) -> Result<T, String>,
+        parse: impl Fn(&I) -> Result<T, E>,
     ) -> Vec<T> {
         self.numbered(field, max, list)
             .filter_map(|(n, one)| self.value(&format!("{field}[{n}]"), parse(one)))

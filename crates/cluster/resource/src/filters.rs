@@ -11,7 +11,7 @@ use crate::kind::edge_pool::filters::{
     ANSWERS_MAX, BLOCK_LISTS_MAX, MILTER_SECONDS_MAX, MILTERS_MAX, ZONE_OCTETS_MAX,
 };
 use crate::kind::{BlockListAction, BlockListSpec, MilterFailure, MilterMail, MilterSpec};
-use crate::validate::{bounded, parse_domain, parse_host, parse_label};
+use crate::validate::{DomainError, bounded, parse_domain, parse_host, parse_label};
 
 /// Maximum Unix socket path length: Linux's `sun_path` without the terminating NUL.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
@@ -45,14 +45,29 @@ pub enum MilterAddress {
     Unix(PathBuf),
 }
 
+/// An invalid [`MilterAddress`]. Each variant holds the input.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum MilterAddressError {
+    /// The path is empty, too long or has a control character.
+    #[error(
+        "`{0}` names no socket; write a path of at most {SOCKET_PATH_BYTES_MAX} octets, like \
+         unix:/run/milter.sock"
+    )]
+    SocketPath(String),
+    /// The input is neither `HOST:PORT` nor `unix:/PATH`.
+    #[error(
+        "`{0}` is no address of a milter; write one like localhost:11332, [::1]:11332 or \
+         unix:/run/milter.sock"
+    )]
+    Malformed(String),
+}
+
 impl MilterAddress {
-    fn parse(text: &str) -> Result<MilterAddress, String> {
+    fn parse(text: &str) -> Result<MilterAddress, MilterAddressError> {
         if let Some(path) = text.strip_prefix("unix:/") {
             let fits = (1..SOCKET_PATH_BYTES_MAX).contains(&path.len());
             if !fits || path.contains(char::is_control) {
-                return Err(format!(
-                    "`{text}` names no socket; write a path of at most {SOCKET_PATH_BYTES_MAX} octets, like unix:/run/milter.sock"
-                ));
+                return Err(MilterAddressError::SocketPath(text.into()));
             }
             return Ok(MilterAddress::Unix(format!("/{path}").into()));
         }
@@ -64,11 +79,7 @@ impl MilterAddress {
                 port: port.parse().ok().filter(|port| *port > 0)?,
             })
         });
-        tcp.ok_or_else(|| {
-            format!(
-                "`{text}` is no address of a milter; write one like localhost:11332, [::1]:11332 or unix:/run/milter.sock"
-            )
-        })
+        tcp.ok_or_else(|| MilterAddressError::Malformed(text.into()))
     }
 }
 
@@ -166,21 +177,32 @@ pub(crate) fn block_lists(
     good.collect()
 }
 
-fn parse_zone(text: &str) -> Result<String, String> {
+/// An invalid field of a DNS block list.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum BlockListError {
+    /// The zone is not a domain name.
+    #[error(transparent)]
+    Zone(#[from] DomainError),
+    /// A query for an IPv6 address would exceed the maximum name length.
+    #[error(
+        "the zone has {0} octets, and an IPv6 address must fit before it; write one of at most \
+         {ZONE_OCTETS_MAX}"
+    )]
+    ZoneTooLong(usize),
+    /// The answer is not an IPv4 loopback address.
+    #[error("`{0}` is no answer of a block list; write an address in 127.0.0.0/8, like 127.0.0.2")]
+    Answer(String),
+}
+
+fn parse_zone(text: &str) -> Result<String, BlockListError> {
     let zone = parse_domain(text)?;
     match zone.len() {
         ..=ZONE_OCTETS_MAX => Ok(zone),
-        octets => Err(format!(
-            "the zone has {octets} octets, and an IPv6 address must fit before it; write one of at most {ZONE_OCTETS_MAX}"
-        )),
+        bytes => Err(BlockListError::ZoneTooLong(bytes)),
     }
 }
 
-fn parse_answer(text: &str) -> Result<Ipv4Addr, String> {
+fn parse_answer(text: &str) -> Result<Ipv4Addr, BlockListError> {
     let answer = text.parse().ok().filter(Ipv4Addr::is_loopback);
-    answer.ok_or_else(|| {
-        format!(
-            "`{text}` is no answer of a block list; write an address in 127.0.0.0/8, like 127.0.0.2"
-        )
-    })
+    answer.ok_or_else(|| BlockListError::Answer(text.into()))
 }

@@ -102,10 +102,13 @@ fn mistyped(line: &str) -> Option<String> {
     }
     let word = value.trim_start().split(" #").next()?.trim_end();
     let is_reserved = word.starts_with(RESERVED) && (!word.starts_with('*') || !is_alias(word));
-    is_reserved.then(|| match word.contains('.') {
-        true => format!("needs quotes: write \"{word}\""),
-        // Not a domain or address, so it may be a password: do not echo it.
-        false => "needs quotes around what stands there".into(),
+    is_reserved.then(|| {
+        if word.contains('.') {
+            format!("needs quotes: write \"{word}\"")
+        } else {
+            // Not a domain or address, so it may be a password: do not echo it.
+            "needs quotes around what stands there".into()
+        }
     })
 }
 

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::catalog::Catalog;
-use crate::validate::parse_domain;
+use crate::validate::{DomainError, parse_domain};
 
 /// Suffixes of names that resolve only on one machine or in one Kubernetes cluster.
 const LOCAL_SUFFIXES: [&str; 4] = ["localhost", "localdomain", "svc", "cluster.local"];
@@ -128,35 +128,58 @@ impl ProcessName {
     }
 }
 
+/// An invalid hostname. Each variant holds the input.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum HostnameError {
+    /// The input is an IP address.
+    #[error(
+        "`{0}` is an address; write a name like mail.example.org, or none: next hops are then \
+         told the address"
+    )]
+    IpAddress(String),
+    /// The input has a URL scheme.
+    #[error("`{0}` is a URL; write a name like mail.example.org")]
+    Url(String),
+    /// The input has an `@`.
+    #[error("`{0}` is a mail address; write a name like mail.example.org")]
+    MailAddress(String),
+    /// The input has a colon.
+    #[error("`{0}` is a name with a port; write a name like mail.example.org")]
+    HasPort(String),
+    /// The input has a `*`.
+    #[error("`{0}` is a pattern; write a name like mail.example.org")]
+    Wildcard(String),
+    /// The input has inner whitespace.
+    #[error("`{0}` is more than one word; write a name like mail.example.org")]
+    Whitespace(String),
+    /// The input is not a domain name for another reason.
+    #[error(transparent)]
+    Domain(#[from] DomainError),
+}
+
 /// Normalizes a hostname to lowercase A-labels. Returns `None` for blank input.
 ///
 /// # Errors
 /// Returns a message that explains the problem and the expected format.
-pub fn parse_hostname(text: &str) -> Result<Option<String>, String> {
+pub fn parse_hostname(text: &str) -> Result<Option<String>, HostnameError> {
     let name = text.trim();
     let name = name.strip_suffix(['.', '。']).unwrap_or(name);
     if name.is_empty() && text.trim().is_empty() {
         return Ok(None);
     }
-    let wrong = |what: &str| {
-        Err(format!(
-            "`{text}` is {what}; write a name like mail.example.org"
-        ))
-    };
+
     let inner = name.trim_start_matches('[').trim_end_matches(']');
     let inner = inner.strip_prefix("IPv6:").unwrap_or(inner);
     if inner.parse::<IpAddr>().is_ok() {
-        return Err(format!(
-            "`{text}` is an address; write a name like mail.example.org, or none: next hops are then told the address"
-        ));
+        return Err(HostnameError::IpAddress(text.into()));
     }
     match name {
-        _ if name.contains("://") => wrong("a URL"),
-        _ if name.contains('@') => wrong("a mail address"),
-        _ if name.contains(':') => wrong("a name with a port"),
-        _ if name.contains('*') => wrong("a pattern"),
-        _ if name.contains(char::is_whitespace) => wrong("more than one word"),
-        _ => parse_domain(name).map(Some),
+        _ if name.contains("://") => Err(HostnameError::Url(text.into())),
+        _ if name.contains('@') => Err(HostnameError::MailAddress(text.into())),
+        _ if name.contains(':') => Err(HostnameError::HasPort(text.into())),
+        _ if name.contains('*') => Err(HostnameError::Wildcard(text.into())),
+        _ if name.contains(char::is_whitespace) => Err(HostnameError::Whitespace(text.into())),
+        _ => Ok(Some(parse_domain(name)?)),
     }
 }
 
@@ -247,7 +270,7 @@ mod tests {
             ("mail..example.org", "no domain name"),
             (".", "1 to 253"),
         ] {
-            let error = parse_hostname(text).unwrap_err();
+            let error = parse_hostname(text).unwrap_err().to_string();
             assert!(error.contains(cause), "{text}: {error}");
         }
     }

@@ -94,12 +94,13 @@ pub(crate) fn resolve_field(key: &str, fields: &[&'static str]) -> Result<&'stat
     let found = exact.or_else(|| fields.iter().find(|field| is_same_word(field, key)));
     found.copied().ok_or_else(|| {
         let is_password = PASSWORDS.iter().any(|word| is_same_word(word, key));
-        let text = match is_password && fields.contains(&"secretName") {
-            true => "a secret does not stand here, where everybody can read it who reads this file; write secretName: NAME, and the \
+        let text = if is_password && fields.contains(&"secretName") {
+"a secret does not stand here, where everybody can read it who reads this file; write secretName: NAME, and the \
                      secret into the Secret NAME, or without Kubernetes into a file in secrets/NAME"
-                .into(),
-            false => format!("unknown field `{key}`; {}", fields_here(fields)),
-        };
+                .into()
+} else {
+format!("unknown field `{key}`; {}", fields_here(fields))
+};
         Wrong::new(text).with_parent(key)
     })
 }

@@ -167,10 +167,7 @@ pub fn challenge(cluster_id: &[u8; 16], namespace: &str, domain: &str) -> String
     bytes.extend_from_slice(format!("{namespace}\0{}", apex(domain)).as_bytes());
     let hash = sha256(&bytes);
     // 128 bits suffice, since guessing the value gains nothing.
-    let hex: String = hash[..16]
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hex = data_encoding::HEXLOWER.encode(&hash[..16]);
     format!("postroad-challenge={hex}")
 }
 
@@ -296,16 +293,19 @@ fn check_eligibility(
         let namespace = claim.namespace.into();
         return Err(Refusal::NamespaceNotAllowed { namespace });
     }
-    let domain = parse_declared(&claim.spec.domain).map_err(|text| Refusal::Invalid { text })?;
+    let domain = parse_declared(&claim.spec.domain).map_err(|error| Refusal::Invalid {
+        text: error.to_string(),
+    })?;
     let every = domain == EVERY_DOMAIN;
     if every && claim.namespace != cluster.namespace {
         let namespace = claim.namespace.into();
         return Err(Refusal::EveryDomain { namespace });
     }
     // `*` has no owner, and only the cluster's administrator can declare it.
-    match proof_required && !claim.proven && !every {
-        true => Err(Refusal::OwnershipNotVerified { domain }),
-        false => Ok(domain),
+    if proof_required && !claim.proven && !every {
+        Err(Refusal::OwnershipNotVerified { domain })
+    } else {
+        Ok(domain)
     }
 }
 

@@ -7,8 +7,9 @@ use std::sync::{Arc, LazyLock};
 
 use message::EnhancedCode;
 
+use crate::decode::DecodeError;
 use crate::document::{PacingBody, ProviderBody};
-use crate::encode::Validator;
+use crate::encode::{FieldErrors, Validator};
 use crate::kind::PacingSpec;
 pub use crate::kind::ReplyAction;
 use crate::kind::relay_cluster::pacing::default_weight;
@@ -19,10 +20,8 @@ pub use crate::reply_rule::ReplyRule;
 use crate::reply_text::{ReplyText, forms_of};
 pub use crate::shared_limits::SharedLimits;
 
-static BUILT_IN: LazyLock<Pacing> = LazyLock::new(|| {
-    read_built_in(include_str!("pacing/providers.yaml"))
-        .unwrap_or_else(|fault| panic!("the built-in providers.yaml is not valid: {fault}"))
-});
+static BUILT_IN: LazyLock<Pacing> =
+    LazyLock::new(|| read_built_in(include_str!("pacing/providers.yaml")));
 
 /// A receiver that hosts the mail of many domains.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -175,13 +174,13 @@ impl Pacing {
     ///
     /// # Errors
     /// Fails if a rule is invalid.
-    pub(crate) fn from_body(body: &PacingBody) -> Result<Pacing, String> {
+    pub(crate) fn from_body(body: &PacingBody) -> Result<Pacing, DecodeError> {
         BUILT_IN.with_overrides(body, false)
     }
 
     /// Applies the overrides in `body`. Its writer may have different built-in providers, so an
     /// unknown provider just matches no host, and a suffix that is already taken changes owner.
-    fn with_overrides(&self, body: &PacingBody, built_in: bool) -> Result<Pacing, String> {
+    fn with_overrides(&self, body: &PacingBody, built_in: bool) -> Result<Pacing, DecodeError> {
         let mut providers = BTreeMap::clone(&self.providers);
         for one in &body.providers {
             let provider = merge_provider(self.provider(&one.name), one, built_in);
@@ -206,7 +205,10 @@ impl Pacing {
         let mut rules = Vec::new();
         for one in &body.replies {
             let rule = ReplyRule::from_body(one, built_in);
-            rules.push(rule.map_err(|fault| format!("reply rule {}: {fault}", one.name))?);
+            rules.push(rule.map_err(|error| DecodeError::ReplyRule {
+                name: one.name.clone(),
+                error,
+            })?);
         }
         if !body.without_built_in_replies {
             let stays = |rule: &&ReplyRule| body.replies.iter().all(|one| *one.name != *rule.name);
@@ -250,10 +252,12 @@ fn suffixes_of(host: &str) -> impl Iterator<Item = &str> {
 }
 
 /// The built-in data is read and checked like a RelayCluster's `spec.pacing`.
-fn read_built_in(text: &str) -> Result<Pacing, String> {
-    let node = Node::parse(text, 0).map_err(|(line, error)| format!("line {line}: {error}"))?;
-    let spec: PacingSpec =
-        lenient::read(&node).map_err(|wrong| format!("{}: {}", wrong.field, wrong.text))?;
+fn read_built_in(text: &str) -> Pacing {
+    const INVALID: &str = "the built-in providers.yaml is not valid";
+    let node = Node::parse(text, 0)
+        .unwrap_or_else(|(line, error)| panic!("{INVALID}: line {line}: {error}"));
+    let spec: PacingSpec = lenient::read(&node)
+        .unwrap_or_else(|wrong| panic!("{INVALID}: {}: {}", wrong.field, wrong.text));
     let empty = Pacing {
         providers: Arc::default(),
         by_suffix: Arc::default(),
@@ -262,9 +266,12 @@ fn read_built_in(text: &str) -> Result<Pacing, String> {
     };
     let mut check = Validator::default();
     let body = pacing_body(&mut check, &spec, &empty);
-    let faults: Vec<String> = check.faults.iter().map(ToString::to_string).collect();
-    match faults.is_empty() {
-        true => empty.with_overrides(&body, true),
-        false => Err(faults.join("; ")),
-    }
+    assert!(
+        check.faults.is_empty(),
+        "{INVALID}: {}",
+        FieldErrors(check.faults)
+    );
+    empty
+        .with_overrides(&body, true)
+        .unwrap_or_else(|error| panic!("{INVALID}: {error}"))
 }

@@ -282,9 +282,12 @@ fn parse_document(
     }
     let mut seen = Vec::new();
     for (name, _) in fields {
-        let known = resolve_field(name, &ENVELOPE).and_then(|known| match seen.contains(&known) {
-            true => Err(Wrong::duplicate(known)),
-            false => Ok(known),
+        let known = resolve_field(name, &ENVELOPE).and_then(|known| {
+            if seen.contains(&known) {
+                Err(Wrong::duplicate(known))
+            } else {
+                Ok(known)
+            }
         });
         seen.push(known.map_err(|wrong| (wrong.field, wrong.text))?);
     }
@@ -294,12 +297,12 @@ fn parse_document(
     let metadata = node.field("metadata").unwrap_or(&none);
     let under = |(field, text): Fault| (format!("metadata.{field}"), text);
     let name = required(metadata, "name", "a name like example-org").map_err(under)?;
-    let name = parse_label(&name).map_err(|text| ("metadata.name".into(), text))?;
+    let name = parse_label(&name).map_err(|error| ("metadata.name".into(), error.to_string()))?;
     let tenant = match non_null_field(metadata, "namespace") {
         None => DEFAULT_NAMESPACE.into(),
         Some(namespace) => read::<String>(namespace)
             .map_err(|wrong| wrong.text)
-            .and_then(|namespace| parse_label(&namespace))
+            .and_then(|namespace| parse_label(&namespace).map_err(|error| error.to_string()))
             .map_err(|text| ("metadata.namespace".into(), text))?,
     };
     place.resource = Some(format!("{kind} {tenant}/{name}"));

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use message::Mailbox;
 
 use crate::addresses::AddressPattern;
-use crate::catalog::Catalog;
 use crate::target::Target;
 
 /// Starts the first line of a caught message, which tells the inbox server its tenant.
@@ -18,7 +17,7 @@ pub enum RecipientDisposition {
     Open,
     /// The mail is redirected to this address.
     Redirected(Arc<str>),
-    /// The mail goes to [`Catalog::inbox`].
+    /// The mail goes to [`crate::Catalog::inbox`].
     Caught,
     /// The mail is bounced.
     Bounce,
@@ -33,29 +32,4 @@ pub(crate) struct RecipientRestrictions {
     pub redirect_to: Option<Mailbox>,
     /// The inbox server that gets all other mail.
     pub catch: Option<Target>,
-}
-
-impl Catalog {
-    /// The server that `delivery.catch` names.
-    pub fn inbox(&self) -> Option<&Target> {
-        self.reachable.catch.as_ref()
-    }
-
-    /// Returns how mail to `recipient` is handled under the RelayCluster's `spec.delivery`.
-    pub fn recipient_disposition(&self, recipient: &Mailbox) -> RecipientDisposition {
-        let RecipientRestrictions {
-            only_to,
-            redirect_to,
-            catch,
-        } = &self.reachable;
-        let is_named = only_to.iter().any(|one| one.covers(recipient));
-        match redirect_to {
-            _ if is_named => RecipientDisposition::Open,
-            _ if catch.is_some() => RecipientDisposition::Caught,
-            Some(to) if to == recipient => RecipientDisposition::Open,
-            Some(to) => RecipientDisposition::Redirected(to.to_string().into()),
-            None if only_to.is_empty() => RecipientDisposition::Open,
-            None => RecipientDisposition::Bounce,
-        }
-    }
 }

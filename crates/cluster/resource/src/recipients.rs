@@ -53,16 +53,33 @@ impl Recipients {
     }
 }
 
+/// An invalid entry in a recipient list.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ListEntryError {
+    /// The entry is neither an address nor a local part.
+    #[error("`{0}` is no address; write one like ann@shop.example, or ann")]
+    Malformed(String),
+    /// The address is outside the declared domain.
+    #[error("`{entry}` is no address of {declared}; list it in the RelayDomain of {domain}")]
+    OtherDomain {
+        entry: String,
+        declared: String,
+        domain: String,
+    },
+}
+
 /// Validates and hashes a list entry: a local part, or an address in the declared domain.
-pub(crate) fn hash_list_entry(entry: &str, declared: &str) -> Result<u32, String> {
-    let wrong = || format!("`{entry}` is no address; write one like ann@shop.example, or ann");
+pub(crate) fn hash_list_entry(entry: &str, declared: &str) -> Result<u32, ListEntryError> {
+    let wrong = || ListEntryError::Malformed(entry.into());
     if let Ok(mailbox) = Mailbox::parse(entry, true) {
         let domain = mailbox.destination();
         let domain = domain.as_str();
         if domain != declared && !wildcards_of(domain).any(|wildcard| wildcard == declared) {
-            return Err(format!(
-                "`{entry}` is no address of {declared}; list it in the RelayDomain of {domain}"
-            ));
+            return Err(ListEntryError::OtherDomain {
+                entry: entry.into(),
+                declared: declared.into(),
+                domain: domain.into(),
+            });
         }
         return Ok(hash(&format!(
             "{}@{domain}",

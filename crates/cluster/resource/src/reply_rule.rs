@@ -41,12 +41,41 @@ struct Phrase {
     has_name: bool,
 }
 
+/// An invalid code or phrase in a reply rule.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PatternError {
+    /// The input is not a pattern for 4xx or 5xx reply codes.
+    #[error(
+        "`{0}` is no reply code of a failure; write three digits that begin with 4 or 5, with x \
+         for any digit, like 421 or 4xx"
+    )]
+    ReplyCode(String),
+    /// The input is not a pattern for enhanced status codes of class 4 or 5.
+    #[error(
+        "`{0}` is no enhanced status code of a failure; write three numbers that begin with 4 or \
+         5, with * for any number, like 4.7.28 or 4.7.*"
+    )]
+    EnhancedCode(String),
+    /// The phrase is empty or too long.
+    #[error("write a phrase of 1 to {PHRASE_CHARACTERS_MAX} characters")]
+    PhraseLength,
+    /// The phrase has an `@`.
+    #[error(
+        "`{0}` can never match, because mail addresses in a reply are not searched; write words \
+         without @"
+    )]
+    PhraseWithAddress(String),
+}
+
 impl ReplyRule {
     /// Decodes a rule.
     ///
     /// # Errors
     /// Fails if a code pattern is invalid.
-    pub(crate) fn from_body(body: &ReplyRuleBody, built_in: bool) -> Result<ReplyRule, String> {
+    pub(crate) fn from_body(
+        body: &ReplyRuleBody,
+        built_in: bool,
+    ) -> Result<ReplyRule, PatternError> {
         let action = ReplyAction::from_number(body.action);
         let codes = body.codes.iter().map(String::as_str);
         let codes = codes.map(CodePattern::parse_reply_code);
@@ -66,8 +95,8 @@ impl ReplyRule {
             },
             built_in,
             provider: (!body.provider.is_empty()).then(|| body.provider.as_str().into()),
-            codes: codes.collect::<Result<_, String>>()?,
-            enhanced: enhanced.collect::<Result<_, String>>()?,
+            codes: codes.collect::<Result<_, _>>()?,
+            enhanced: enhanced.collect::<Result<_, _>>()?,
             phrases: phrases.collect(),
         })
     }
@@ -164,24 +193,16 @@ pub(crate) struct CodePattern([Option<u16>; 3]);
 
 impl CodePattern {
     /// Parses a pattern such as `421`, `45x` or `4xx`.
-    pub(crate) fn parse_reply_code(text: &str) -> Result<CodePattern, String> {
+    pub(crate) fn parse_reply_code(text: &str) -> Result<CodePattern, PatternError> {
         let digits = text.split_inclusive(|_: char| true);
         let pattern = CodePattern::from_parts(digits).filter(|pattern| pattern.0[0].is_some());
-        pattern.ok_or_else(|| {
-            format!(
-                "`{text}` is no reply code of a failure; write three digits that begin with 4 or 5, with x for any digit, like 421 or 4xx"
-            )
-        })
+        pattern.ok_or_else(|| PatternError::ReplyCode(text.into()))
     }
 
     /// Parses a pattern such as `4.7.28`, `4.7.*` or `*.7.1`.
-    pub(crate) fn parse_enhanced_code(text: &str) -> Result<CodePattern, String> {
-        CodePattern::from_parts(text.split('.')).ok_or_else(|| {
-            format!(
-                "`{text}` is no enhanced status code of a failure; write three numbers that begin with 4 or 5, with * for any number, \
-                 like 4.7.28 or 4.7.*"
-            )
-        })
+    pub(crate) fn parse_enhanced_code(text: &str) -> Result<CodePattern, PatternError> {
+        CodePattern::from_parts(text.split('.'))
+            .ok_or_else(|| PatternError::EnhancedCode(text.into()))
     }
 
     fn from_parts<'a>(mut parts: impl Iterator<Item = &'a str>) -> Option<CodePattern> {
@@ -217,17 +238,14 @@ impl CodePattern {
 }
 
 /// Validates a rule's phrase and normalizes it for searching.
-pub(crate) fn parse_phrase(text: &str) -> Result<String, String> {
+pub(crate) fn parse_phrase(text: &str) -> Result<String, PatternError> {
     let phrase = normalize_text(text);
     if phrase.is_empty() || text.chars().count() > PHRASE_CHARACTERS_MAX {
-        return Err(format!(
-            "write a phrase of 1 to {PHRASE_CHARACTERS_MAX} characters"
-        ));
+        return Err(PatternError::PhraseLength);
     }
-    match phrase.contains('@') {
-        true => Err(format!(
-            "`{text}` can never match, because mail addresses in a reply are not searched; write words without @"
-        )),
-        false => Ok(phrase),
+    if phrase.contains('@') {
+        Err(PatternError::PhraseWithAddress(text.into()))
+    } else {
+        Ok(phrase)
     }
 }

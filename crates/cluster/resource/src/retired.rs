@@ -38,6 +38,14 @@ pub struct RetiredDomain {
     pub was_live: bool,
 }
 
+/// The document of a domain to retire cannot be decoded.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{key}: {error}")]
+pub struct RetireError {
+    key: DocumentKey,
+    error: prost::DecodeError,
+}
+
 /// Retires a RelayDomain's document. An already retired document stays unchanged.
 ///
 /// # Errors
@@ -47,8 +55,11 @@ pub fn retire(
     generation: u64,
     body: &[u8],
     now_ms: u64,
-) -> Result<RetiredDomain, String> {
-    let body = DomainBody::decode(body).map_err(|error| format!("{key}: {error}"))?;
+) -> Result<RetiredDomain, RetireError> {
+    let body = DomainBody::decode(body).map_err(|error| RetireError {
+        key: key.clone(),
+        error,
+    })?;
     let was_live = body.retired.is_none();
     let retired = body.retired.unwrap_or(RetiredBody {
         domain: body.domain,
@@ -100,7 +111,7 @@ pub fn retire(
 /// use only one document per domain.
 fn placeholder_name(key: &DocumentKey) -> String {
     let hash = sha256(key.to_string().as_bytes());
-    let hex: String = hash[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = data_encoding::HEXLOWER.encode(&hash[..8]);
     format!("{hex}.{PLACEHOLDER_SUFFIX}")
 }
 

@@ -121,6 +121,31 @@ pub struct CertificateBody {
     pub key: Vec<u8>,
 }
 
+/// An unusable client certificate. The message is worded to follow the Secret's name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClientCertificateError {
+    /// The Secret has only the key.
+    #[error(
+        "has a `{}` and no `{}`",
+        CertificateBody::KEY,
+        CertificateBody::CERTIFICATE
+    )]
+    MissingCertificate,
+    /// The Secret has only the certificate.
+    #[error(
+        "has a `{}` and no `{}`",
+        CertificateBody::CERTIFICATE,
+        CertificateBody::KEY
+    )]
+    MissingKey,
+    /// The certificate cannot be parsed.
+    #[error("has a `{file}` that {0}", file = CertificateBody::CERTIFICATE)]
+    Certificate(keys::KeyError),
+    /// The key cannot be parsed.
+    #[error("has a `{file}` that {0}", file = CertificateBody::KEY)]
+    Key(keys::KeyError),
+}
+
 impl CertificateBody {
     /// Name of the certificate in a `kubernetes.io/tls` Secret or directory.
     pub const CERTIFICATE: &str = "tls.crt";
@@ -130,33 +155,19 @@ impl CertificateBody {
     /// Parses a Secret's certificate and key. Returns `None` if it has neither.
     ///
     /// # Errors
-    /// Returns a message worded to follow the Secret's name.
+    /// Fails if only one of them is present, or if either cannot be parsed.
     pub fn read(
         certificate: Option<&[u8]>,
         key: Option<&[u8]>,
-    ) -> Result<Option<CertificateBody>, String> {
+    ) -> Result<Option<CertificateBody>, ClientCertificateError> {
         let (certificate, key) = match (certificate, key) {
             (None, None) => return Ok(None),
             (Some(certificate), Some(key)) => (certificate, key),
-            (None, Some(_)) => {
-                return Err(format!(
-                    "has a `{}` and no `{}`",
-                    Self::KEY,
-                    Self::CERTIFICATE
-                ));
-            }
-            (Some(_), None) => {
-                return Err(format!(
-                    "has a `{}` and no `{}`",
-                    Self::CERTIFICATE,
-                    Self::KEY
-                ));
-            }
+            (None, Some(_)) => return Err(ClientCertificateError::MissingCertificate),
+            (Some(_), None) => return Err(ClientCertificateError::MissingKey),
         };
-        let chain = keys::certificates(certificate)
-            .map_err(|fault| format!("has a `{}` that {fault}", Self::CERTIFICATE))?;
-        let key = keys::private_key(key)
-            .map_err(|fault| format!("has a `{}` that {fault}", Self::KEY))?;
+        let chain = keys::certificates(certificate).map_err(ClientCertificateError::Certificate)?;
+        let key = keys::private_key(key).map_err(ClientCertificateError::Key)?;
         Ok(Some(CertificateBody {
             chain: chain.into_iter().map(|one| one.der).collect(),
             key: key.pkcs8().to_vec(),

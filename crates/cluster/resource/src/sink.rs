@@ -1,14 +1,13 @@
 //! Webhook receivers as delivery nodes know them, and their signing secrets.
 
 use std::fmt;
-use std::sync::Arc;
 
 use events::Kind;
 use prost::Message;
 
-use crate::catalog::Catalog;
+use crate::decode::MalformedBody;
 use crate::document::{Audience, CredentialBody, Document, DocumentKey, DocumentKind, SinkBody};
-use crate::seal::{SealContext, Sealed, SealingKey, SealingKeys};
+use crate::seal::{OpenError, SealContext, Sealed, SealingKey, SealingKeys};
 use crate::text::decode_text;
 
 /// Marks a secret whose remainder is base64.
@@ -45,17 +44,18 @@ pub struct Sink {
     pub secrets: Option<SinkSecrets>,
 }
 
+/// A sink subscribes to an event kind that only a newer version knows.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("this program does not know event kind {0}; upgrade it")]
+pub struct UnknownEventKind(u32);
+
 impl Sink {
     /// Decodes an EventSink's document.
     ///
     /// # Errors
     /// Fails on an event kind unknown to this version.
-    pub fn from_body(key: &DocumentKey, body: SinkBody) -> Result<Sink, String> {
-        let kind = |number: u32| {
-            Kind::from_number(number).ok_or_else(|| {
-                format!("this program does not know event kind {number}; upgrade it")
-            })
-        };
+    pub fn from_body(key: &DocumentKey, body: SinkBody) -> Result<Sink, UnknownEventKind> {
+        let kind = |number: u32| Kind::from_number(number).ok_or(UnknownEventKind(number));
         Ok(Sink {
             namespace: key.namespace.clone(),
             name: key.name.clone(),
@@ -89,6 +89,57 @@ impl fmt::Debug for SinkSecrets {
     }
 }
 
+/// An unusable Secret of a sink. The message is worded to follow the Secret's name, and never
+/// quotes its contents.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SinkSecretError {
+    /// The current signing key is missing.
+    #[error("has no `current`; put the signing secret there")]
+    MissingCurrent,
+    /// A signing key is invalid.
+    #[error(
+        "has a `{name}` that {error}; write whsec_ followed by the output of `openssl rand \
+         -base64 32`"
+    )]
+    Key {
+        /// `current` or `next`.
+        name: &'static str,
+        /// What is wrong with it.
+        error: WebhookKeyError,
+    },
+    /// The CA certificates cannot be parsed.
+    #[error("has a `ca.crt` that {0}")]
+    Ca(keys::KeyError),
+    /// The CA certificates exceed the size limit.
+    #[error("has a `ca.crt` of more than {CA_BYTES_MAX} octets; keep only the receiver's CA in it")]
+    CaTooLarge,
+}
+
+/// An invalid key for signing webhook requests.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WebhookKeyError {
+    /// The bytes are not in a known text encoding.
+    #[error("is not text")]
+    NotText,
+    /// The text is neither prefixed base64 nor printable ASCII.
+    #[error("is neither {PREFIX} with base64 nor one line of plain ASCII")]
+    Malformed,
+    /// The key is too short or too long. Holds its length in bytes.
+    #[error("is a key of {0} octets, not {KEY_BYTES_MIN} to {KEY_BYTES_MAX}")]
+    Length(usize),
+}
+
+/// A sink's sealed secrets cannot be opened.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OpenSinkSecretsError {
+    /// Decryption failed.
+    #[error(transparent)]
+    Decrypt(#[from] OpenError),
+    /// The plaintext cannot be decoded.
+    #[error(transparent)]
+    Malformed(#[from] MalformedBody),
+}
+
 impl SinkSecrets {
     /// The keys of the Secret, or the files of its directory.
     pub const FILES: [&str; 3] = ["current", "next", "ca.crt"];
@@ -96,11 +147,11 @@ impl SinkSecrets {
     /// Parses the contents of [`SinkSecrets::FILES`].
     ///
     /// # Errors
-    /// Returns a message worded to follow the Secret's name. It never quotes the secret.
-    pub fn read([current, next, ca]: [Option<&[u8]>; 3]) -> Result<SinkSecrets, String> {
-        let current = current.ok_or("has no `current`; put the signing secret there")?;
-        let key = |name: &str, bytes: &[u8]| {
-            signing_key(bytes).map_err(|reason| format!("has a `{name}` that {reason}"))
+    /// Fails if `current` is missing, or if a key or the CA certificates are invalid.
+    pub fn read([current, next, ca]: [Option<&[u8]>; 3]) -> Result<SinkSecrets, SinkSecretError> {
+        let current = current.ok_or(SinkSecretError::MissingCurrent)?;
+        let key = |name: &'static str, bytes: &[u8]| {
+            signing_key(bytes).map_err(|error| SinkSecretError::Key { name, error })
         };
         let mut secrets = SinkSecrets {
             keys: vec![key("current", current)?],
@@ -111,14 +162,11 @@ impl SinkSecrets {
             secrets.keys.push(key("next", next)?);
         }
         if let Some(ca) = ca.filter(|ca| !ca.trim_ascii().is_empty()) {
-            let all =
-                keys::certificates(ca).map_err(|fault| format!("has a `ca.crt` that {fault}"))?;
+            let all = keys::certificates(ca).map_err(SinkSecretError::Ca)?;
             secrets.ca = all.into_iter().map(|one| one.der).collect();
         }
         if secrets.ca.iter().map(Vec::len).sum::<usize>() > CA_BYTES_MAX {
-            return Err(format!(
-                "has a `ca.crt` of more than {CA_BYTES_MAX} octets; keep only the receiver's CA in it"
-            ));
+            return Err(SinkSecretError::CaTooLarge);
         }
         Ok(secrets)
     }
@@ -151,18 +199,17 @@ impl SinkSecrets {
         cluster_id: &[u8; 16],
         key: &DocumentKey,
         sealed: &Sealed,
-    ) -> Result<SinkSecrets, String> {
+    ) -> Result<SinkSecrets, OpenSinkSecretsError> {
         let opened = with.open(
             SealContext::sink(cluster_id, &key.namespace, &key.name),
             sealed,
         );
-        crate::decode::read(&opened.map_err(|error| error.to_string())?)
+        Ok(crate::decode::read(&opened?)?)
     }
 }
 
-fn signing_key(bytes: &[u8]) -> Result<Vec<u8>, String> {
-    const REMEDY: &str = "write whsec_ followed by the output of `openssl rand -base64 32`";
-    let text = decode_text(bytes).map_err(|_| format!("is not text; {REMEDY}"))?;
+fn signing_key(bytes: &[u8]) -> Result<Vec<u8>, WebhookKeyError> {
+    let text = decode_text(bytes).map_err(|_| WebhookKeyError::NotText)?;
     let text = text.trim();
     let key = match text.strip_prefix(PREFIX) {
         Some(encoded) => keys::base64::decode(encoded),
@@ -171,28 +218,9 @@ fn signing_key(bytes: &[u8]) -> Result<Vec<u8>, String> {
             .all(|byte| matches!(byte, b' '..=b'~'))
             .then(|| text.as_bytes().to_vec()),
     };
-    let key = key.ok_or_else(|| {
-        format!("is neither {PREFIX} with base64 nor one line of plain ASCII; {REMEDY}")
-    })?;
+    let key = key.ok_or(WebhookKeyError::Malformed)?;
     match key.len() {
         KEY_BYTES_MIN..=KEY_BYTES_MAX => Ok(key),
-        length => Err(format!(
-            "is a key of {length} octets, not {KEY_BYTES_MIN} to {KEY_BYTES_MAX}; {REMEDY}"
-        )),
-    }
-}
-
-impl Catalog {
-    /// The EventSinks, ordered by namespace and name.
-    pub fn sinks(&self) -> impl Iterator<Item = &Arc<Sink>> {
-        self.sinks.iter()
-    }
-
-    /// Gives each sink the secrets that are found under its [`SinkSecrets::key`].
-    pub fn set_sink_secrets(&mut self, find: impl Fn(&DocumentKey) -> Option<SinkSecrets>) {
-        for sink in &mut self.sinks {
-            let secrets = find(&SinkSecrets::key(&sink.namespace, &sink.name));
-            Arc::make_mut(sink).secrets = secrets;
-        }
+        length => Err(WebhookKeyError::Length(length)),
     }
 }

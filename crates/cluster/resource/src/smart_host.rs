@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use sasl::Mechanism;
 
+use crate::decode::DecodeError;
 use crate::document::{
     Audience, CredentialBody, Document, DocumentKey, DocumentKind, OAuthBody, SmartHostBody,
 };
@@ -209,17 +210,44 @@ fn parse_mechanism(check: &mut Validator, field: &str, auth: &SmartHostAuth) -> 
     Some(mechanism)
 }
 
+const TOKEN_URL_EXAMPLE: &str = "https://login.microsoftonline.com/TENANT/oauth2/v2.0/token";
+
+/// An invalid field of a smart host's `auth`. The input is not quoted, since it may be a secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum AuthFieldError {
+    /// A username or client ID has whitespace or the wrong length.
+    #[error("write {what} of {min} to {max} characters without blanks")]
+    Word {
+        what: &'static str,
+        min: usize,
+        max: usize,
+    },
+    /// The scope is too long or has a control character.
+    #[error("write at most {SCOPE_BYTES_MAX} characters in one line")]
+    Scope,
+    /// The token URL is not HTTPS.
+    #[error(
+        "the token endpoint gets a secret, so it begins with https://; write one like \
+         {TOKEN_URL_EXAMPLE}"
+    )]
+    UrlNotHttps,
+    /// The token URL has a username or password.
+    #[error("no name or password stands in the URL: the Secret has them")]
+    UrlHasUserInfo,
+    /// The token URL has no host, is too long or has a forbidden character.
+    #[error("this is no URL of a token endpoint; write one like {TOKEN_URL_EXAMPLE}")]
+    MalformedUrl,
+}
+
 fn parse_oauth(check: &mut Validator, field: &str, oauth: &OAuthSpec) -> Option<OAuthClient> {
     let id = parse_word("an id", &oauth.client_id, 1, CLIENT_ID_BYTES_MAX);
     let url = check.value(&format!("{field}.tokenURL"), parse_url(&oauth.token_url));
     let id = check.value(&format!("{field}.clientId"), id);
     // A scope is a list of words with blanks between.
-    let scope = match oauth.scope.len() > SCOPE_BYTES_MAX || oauth.scope.contains(char::is_control)
-    {
-        true => Err(format!(
-            "write at most {SCOPE_BYTES_MAX} characters in one line"
-        )),
-        false => Ok(oauth.scope.trim().into()),
+    let scope = if oauth.scope.len() > SCOPE_BYTES_MAX || oauth.scope.contains(char::is_control) {
+        Err(AuthFieldError::Scope)
+    } else {
+        Ok(oauth.scope.trim().into())
     };
     let scope = check.value(&format!("{field}.scope"), scope);
     Some(OAuthClient {
@@ -231,38 +259,38 @@ fn parse_oauth(check: &mut Validator, field: &str, oauth: &OAuthSpec) -> Option<
 }
 
 /// Parses a value without whitespace. Errors do not quote it, since it may be a misplaced secret.
-fn parse_word(what: &str, text: &str, min: usize, max: usize) -> Result<Arc<str>, String> {
+fn parse_word(
+    what: &'static str,
+    text: &str,
+    min: usize,
+    max: usize,
+) -> Result<Arc<str>, AuthFieldError> {
     let is_word = !text.contains(|c: char| c.is_whitespace() || c.is_control());
-    match is_word && (min..=max).contains(&text.len()) {
-        true => Ok(text.into()),
-        false => Err(format!(
-            "write {what} of {min} to {max} characters without blanks"
-        )),
+    if is_word && (min..=max).contains(&text.len()) {
+        Ok(text.into())
+    } else {
+        Err(AuthFieldError::Word { what, min, max })
     }
 }
 
 /// Validates a token URL's syntax. Its address is checked when connecting. Errors do not quote the
 /// URL, which may contain a password.
-fn parse_url(text: &str) -> Result<Arc<str>, String> {
-    const EXAMPLE: &str = "https://login.microsoftonline.com/TENANT/oauth2/v2.0/token";
+fn parse_url(text: &str) -> Result<Arc<str>, AuthFieldError> {
     let rest = text
         .get(..8)
         .filter(|scheme| scheme.eq_ignore_ascii_case("https://"));
     let Some(rest) = rest.map(|scheme| &text[scheme.len()..]) else {
-        return Err(format!(
-            "the token endpoint gets a secret, so it begins with https://; write one like {EXAMPLE}"
-        ));
+        return Err(AuthFieldError::UrlNotHttps);
     };
     let host = rest.split(['/', '?', '#']).next().unwrap_or_default();
     if host.contains('@') {
-        return Err("no name or password stands in the URL: the Secret has them".into());
+        return Err(AuthFieldError::UrlHasUserInfo);
     }
     let is_bad = |c: char| c.is_whitespace() || c.is_control() || c == '#' || c == '\\';
-    match host.is_empty() || text.len() > URL_BYTES_MAX || text.contains(is_bad) {
-        true => Err(format!(
-            "this is no URL of a token endpoint; write one like {EXAMPLE}"
-        )),
-        false => Ok(text.into()),
+    if host.is_empty() || text.len() > URL_BYTES_MAX || text.contains(is_bad) {
+        Err(AuthFieldError::MalformedUrl)
+    } else {
+        Ok(text.into())
     }
 }
 
@@ -324,13 +352,12 @@ pub(crate) fn body(host: &SmartHost) -> SmartHostBody {
 ///
 /// # Errors
 /// Returns the reason the smart host is unusable.
-pub(crate) fn from_body(body: SmartHostBody, namespace: &str) -> Result<SmartHost, String> {
+pub(crate) fn from_body(body: SmartHostBody, namespace: &str) -> Result<SmartHost, DecodeError> {
     let target = body.target.unwrap_or_default();
-    let oauth = body.oauth.map(decode_oauth).transpose();
-    let oauth = oauth.map_err(|error| error.to_string())?;
+    let oauth = body.oauth.map(decode_oauth).transpose()?;
     let mechanism = Mechanism::parse(&body.mechanism);
     if mechanism.is_none() && !body.mechanism.is_empty() {
-        return Err(LoginError::UnknownMechanism(body.mechanism).to_string());
+        return Err(LoginError::UnknownMechanism(body.mechanism).into());
     }
     let login = (!body.secret.is_empty()).then(|| SmartHostLogin {
         credential: qualified_name(namespace, &body.secret),

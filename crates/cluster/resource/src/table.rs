@@ -11,7 +11,7 @@ use crate::applied_pool::AppliedPool;
 use crate::ca_bundle::CaBundle;
 use crate::catalog::{AllowedSender, Catalog, DkimSettings, Principal};
 pub use crate::decode::Key;
-use crate::decode::{self, Cluster, Domain, Login, read};
+use crate::decode::{self, Cluster, DecodeError, Domain, Login, read};
 use crate::document::{CaBundleBody, DocumentKey, DocumentKind, DomainBody};
 use crate::kind::DEFAULT_CLASS;
 use crate::route::{RetiredRoute, RetiredSender};
@@ -60,8 +60,8 @@ impl Documents {
         let mut rejected = Vec::new();
         let mut changed = PreviousVersions::default();
         for (key, body) in upserts {
-            if let Err(text) = self.upsert(&key, &body, &mut changed) {
-                rejected.push((key, text));
+            if let Err(error) = self.upsert(&key, &body, &mut changed) {
+                rejected.push((key, error.to_string()));
             }
         }
         let domains = reject_duplicates(&mut self.domains, changed.domains, |domain| {
@@ -79,7 +79,7 @@ impl Documents {
         key: &DocumentKey,
         body: &[u8],
         changed: &mut PreviousVersions,
-    ) -> Result<(), String> {
+    ) -> Result<(), DecodeError> {
         match key.kind {
             DocumentKind::RelayCluster => {
                 let cluster = decode::cluster(read(body)?)?;
@@ -99,9 +99,10 @@ impl Documents {
                 // Every node uses the first pool by name, regardless of arrival order.
                 let mut same = self.pools.keys().filter(|other| other.kind == key.kind);
                 if let (Some(first), Some(second)) = (same.next(), same.next()) {
-                    return Err(format!(
-                        "nodes use {first} and ignore {second}; remove one with `postroad apply --prune`"
-                    ));
+                    return Err(DecodeError::SecondPool {
+                        used: first.clone().into(),
+                        ignored: second.clone().into(),
+                    });
                 }
             }
             DocumentKind::EventSink => {

@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use crate::address_scope::check_next_hop;
+use crate::decode::DecodeError;
 use crate::document::TargetBody;
 use crate::encode::Validator;
-use crate::validate::{parse_host, parse_secret_name};
+use crate::validate::{HostError, parse_host, parse_secret_name};
 
 /// A host name (lower-case A-label) or an address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -70,10 +71,10 @@ impl fmt::Display for Target {
 
 /// Parses the host of a target or smart host and rejects forbidden IP addresses. Names are checked
 /// after resolution.
-pub(crate) fn parse_next_hop(text: &str) -> Result<Host, String> {
+pub(crate) fn parse_next_hop(text: &str) -> Result<Host, HostError> {
     let host = parse_host(text)?;
     if let Host::Ip(ip) = host {
-        check_next_hop(ip, None).map_err(|forbidden| forbidden.to_string())?;
+        check_next_hop(ip, None)?;
     }
     Ok(host)
 }
@@ -123,22 +124,17 @@ pub(crate) fn target_body(target: &Target) -> TargetBody {
 ///
 /// # Errors
 /// Returns the reason the server is unusable.
-pub(crate) fn decode_target(body: &TargetBody, namespace: &str) -> Result<Target, String> {
+pub(crate) fn decode_target(body: &TargetBody, namespace: &str) -> Result<Target, DecodeError> {
     let lmtp = body.lmtp_port > 0;
     let port = if lmtp { body.lmtp_port } else { body.port };
-    let port = u16::try_from(port)
-        .map_err(|_| format!("port {port} is not valid: ports are 1 to 65535"))?;
+    let port = u16::try_from(port).map_err(|_| DecodeError::Port(port))?;
     let tls = match body.tls {
         0 => TlsPolicy::Opportunistic,
         1 => TlsPolicy::Off,
         2 if body.any_certificate => TlsPolicy::Encrypted,
         2 => TlsPolicy::Required,
         3 => TlsPolicy::Implicit,
-        other => {
-            return Err(format!(
-                "this program knows no TLS policy {other}; upgrade it"
-            ));
-        }
+        other => return Err(DecodeError::UnknownTlsPolicy(other)),
     };
     Ok(Target {
         host: parse_host(&body.host)?,

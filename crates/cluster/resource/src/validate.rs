@@ -1,12 +1,12 @@
 //! Parsers for single values: domain names, hosts, networks, sizes and ranges. Each error message
 //! suggests a fix.
 
-use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
 
+use crate::address_scope::ForbiddenAddress;
 use crate::target::Host;
 
 /// Maximum length of a domain name (RFC 1035 section 2.3.4, excluding the root's length byte and
@@ -26,48 +26,101 @@ const SECRET_NAME_BYTES_MAX: usize = 128;
 /// Port of DNS (RFC 1035 section 4.2).
 const DNS_PORT: u16 = 53;
 
+/// An invalid domain name. Each variant holds the input.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DomainError {
+    /// The name has a forbidden character or is not valid IDNA.
+    #[error("`{0}` is no domain name; write one like example.org")]
+    Malformed(String),
+    /// The name is empty or too long.
+    #[error("`{text}` has {bytes} octets; a domain name has 1 to {DOMAIN_BYTES_MAX}")]
+    Length {
+        /// The input.
+        text: String,
+        /// Its length as A-labels.
+        bytes: usize,
+    },
+    /// One of the labels is invalid.
+    #[error(
+        "`{text}` is no domain name: `{label}` is no label (1 to {LABEL_BYTES_MAX} letters, \
+         digits and inner hyphens)"
+    )]
+    Label {
+        /// The input.
+        text: String,
+        /// The first invalid label.
+        label: String,
+    },
+    /// The input is an IP address.
+    #[error("`{0}` is an address, not a domain name")]
+    IpAddress(String),
+    /// The input has only digits and dots.
+    #[error("`{0}` is no whole address, and no domain name")]
+    PartialIpAddress(String),
+    /// The name has an underscore, which mail servers may reject.
+    #[error(
+        "`{0}` is no domain name that a mail server can have: many refuse underscores; write one \
+         like example.org"
+    )]
+    Underscore(String),
+    /// The wildcard is too long to match any domain.
+    #[error("`{0}` is too long; no domain is below it")]
+    WildcardTooLong(String),
+}
+
 /// Parses a domain name to lowercase A-labels (RFC 5890), rejecting underscores.
-pub fn parse_domain(text: &str) -> Result<String, String> {
+pub fn parse_domain(text: &str) -> Result<String, DomainError> {
     let domain = parse_any_domain(text)?;
-    match domain.contains('_') {
-        true => Err(format!(
-            "`{text}` is no domain name that a mail server can have: many refuse underscores; write one like example.org"
-        )),
-        false => Ok(domain),
+    if domain.contains('_') {
+        Err(DomainError::Underscore(text.into()))
+    } else {
+        Ok(domain)
     }
 }
 
 /// Like `parse_domain`, but allows underscores, for names chosen by third parties.
-pub(crate) fn parse_any_domain(text: &str) -> Result<String, String> {
+pub(crate) fn parse_any_domain(text: &str) -> Result<String, DomainError> {
     let bare = text.strip_suffix('.').unwrap_or(text);
     let ascii = idna::domain_to_ascii_cow(bare.as_bytes(), NOT_IN_DOMAINS)
-        .map_err(|_| format!("`{text}` is no domain name; write one like example.org"))?;
+        .map_err(|_| DomainError::Malformed(text.into()))?;
     if ascii.is_empty() || ascii.len() > DOMAIN_BYTES_MAX {
-        return Err(format!(
-            "`{text}` has {} octets; a domain name has 1 to {DOMAIN_BYTES_MAX}",
-            ascii.len()
-        ));
+        return Err(DomainError::Length {
+            text: text.into(),
+            bytes: ascii.len(),
+        });
     }
     // Treat an underscore as a letter.
     let is_label = |label: &str| is_label(&label.replace('_', "x"));
     if let Some(label) = ascii.split('.').find(|label| !is_label(label)) {
-        return Err(format!(
-            "`{text}` is no domain name: `{label}` is no label (1 to {LABEL_BYTES_MAX} letters, digits and inner hyphens)"
-        ));
+        return Err(DomainError::Label {
+            text: text.into(),
+            label: label.into(),
+        });
     }
     if ascii.parse::<IpAddr>().is_ok() {
-        return Err(format!("`{text}` is an address, not a domain name"));
+        return Err(DomainError::IpAddress(text.into()));
     }
     // Programs interpret partial IPv4 addresses differently.
     if ascii.contains('.') && !ascii.contains(|c: char| c != '.' && !c.is_ascii_digit()) {
-        return Err(format!("`{text}` is no whole address, and no domain name"));
+        return Err(DomainError::PartialIpAddress(text.into()));
     }
     Ok(ascii.into_owned())
 }
 
+/// An invalid mail address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum MailAddressError {
+    /// The `@` is missing or the local part is invalid.
+    #[error("`{0}` is no mail address; write one like postmaster@example.org")]
+    Malformed(String),
+    /// The domain is invalid.
+    #[error(transparent)]
+    Domain(#[from] DomainError),
+}
+
 /// Parses a mail address with an unquoted local part, converting the domain to A-labels.
-pub(crate) fn parse_address(text: &str) -> Result<Arc<str>, String> {
-    let wrong = || format!("`{text}` is no mail address; write one like postmaster@example.org");
+pub(crate) fn parse_address(text: &str) -> Result<Arc<str>, MailAddressError> {
+    let wrong = || MailAddressError::Malformed(text.into());
     let (local, domain) = text.rsplit_once('@').ok_or_else(wrong)?;
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._+-".contains(c);
     let dots = local.starts_with('.') || local.ends_with('.') || local.contains("..");
@@ -81,9 +134,27 @@ pub(crate) fn parse_address(text: &str) -> Result<Arc<str>, String> {
     Ok(format!("{local}@{}", parse_domain(domain)?).into())
 }
 
+/// An invalid or forbidden host.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum HostError {
+    /// The port belongs in a separate field.
+    #[error("`{text}` is a host and a port; write host: {host} and port: {port}")]
+    HasPort {
+        text: String,
+        host: String,
+        port: String,
+    },
+    /// The input is neither a name nor an address.
+    #[error("`{0}` is neither a host name nor an IP address")]
+    Malformed(String),
+    /// The relay never connects to this address.
+    #[error(transparent)]
+    Forbidden(#[from] ForbiddenAddress),
+}
+
 /// Parses a host name or an optionally bracketed IP address. Allows underscores, as in container
 /// names, and keeps a trailing dot, which marks an absolute name.
-pub(crate) fn parse_host(text: &str) -> Result<Host, String> {
+pub(crate) fn parse_host(text: &str) -> Result<Host, HostError> {
     let bare = text
         .strip_prefix('[')
         .and_then(|text| text.strip_suffix(']'));
@@ -95,35 +166,81 @@ pub(crate) fn parse_host(text: &str) -> Result<Host, String> {
     name.map(|name| Host::Name(name + dot))
         .map_err(|_| match text.rsplit_once(':') {
             Some((host, port)) if port.parse::<u16>().is_ok() && !host.contains(':') => {
-                format!("`{text}` is a host and a port; write host: {host} and port: {port}")
+                HostError::HasPort {
+                    text: text.into(),
+                    host: host.into(),
+                    port: port.into(),
+                }
             }
-            _ => format!("`{text}` is neither a host name nor an IP address"),
+            _ => HostError::Malformed(text.into()),
         })
 }
 
+/// An invalid or unsafe network. Each variant holds the input.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NetworkError {
+    /// The input is not in CIDR notation.
+    #[error("`{0}` is no network; write one like 192.0.2.0/24 or 2001:db8::/32")]
+    Malformed(String),
+    /// The input is an address without a prefix length.
+    #[error("`{text}` is an address; write the network {network}")]
+    MissingPrefix {
+        /// The input.
+        text: String,
+        /// The network of only that address.
+        network: IpNet,
+    },
+    /// Bits after the prefix are set.
+    #[error("`{text}` has bits set behind its prefix; write {network}")]
+    HostBits {
+        /// The input.
+        text: String,
+        /// The network with those bits cleared.
+        network: IpNet,
+    },
+    /// The network overlaps the IPv4-mapped IPv6 range.
+    #[error("`{0}` covers IPv4 in IPv6 form; write IPv4 networks as IPv4")]
+    Ipv4Mapped(String),
+    /// A /0 would allow every client.
+    #[error("`{0}` is everybody: that is an open relay; name the networks of your clients")]
+    OpenRelay(String),
+    /// A /0 would trust every peer as a proxy.
+    #[error(
+        "`{0}` is everybody, and everybody could write any address in a header; name the networks \
+         of your proxies"
+    )]
+    AnyProxy(String),
+    /// A /0 would allow webhooks to every address.
+    #[error("`{0}` covers every address; name the networks of your receivers")]
+    AnyReceiver(String),
+    /// Cleartext logins require a private network.
+    #[error(
+        "`{0}` is no private network, and everybody on the way would read the passwords; write a \
+         part of {private}",
+        private = PRIVATE_NETWORKS.join(", ")
+    )]
+    NotPrivate(String),
+}
+
 /// Parses a trusted network, which must be canonical and not /0.
-pub(crate) fn parse_network(text: &str) -> Result<IpNet, String> {
+pub(crate) fn parse_network(text: &str) -> Result<IpNet, NetworkError> {
     let Ok(net) = text.parse::<IpNet>() else {
         return Err(match text.parse::<IpAddr>() {
-            Ok(ip) => format!(
-                "`{text}` is an address; write the network {}",
-                IpNet::from(ip)
-            ),
-            Err(_) => {
-                format!("`{text}` is no network; write one like 192.0.2.0/24 or 2001:db8::/32")
-            }
+            Ok(ip) => NetworkError::MissingPrefix {
+                text: text.into(),
+                network: ip.into(),
+            },
+            Err(_) => NetworkError::Malformed(text.into()),
         });
     };
     if net.prefix_len() == 0 {
-        return Err(format!(
-            "`{text}` is everybody: that is an open relay; name the networks of your clients"
-        ));
+        return Err(NetworkError::OpenRelay(text.into()));
     }
     if net.trunc() != net {
-        return Err(format!(
-            "`{text}` has bits set behind its prefix; write {}",
-            net.trunc()
-        ));
+        return Err(NetworkError::HostBits {
+            text: text.into(),
+            network: net.trunc(),
+        });
     }
     // ::ffff:0:0/96 would be a second spelling of 0.0.0.0/0; clients are compared in their IPv4
     // form.
@@ -131,9 +248,7 @@ pub(crate) fn parse_network(text: &str) -> Result<IpNet, String> {
     if let IpNet::V6(v6) = net
         && (mapped.contains(&v6) || v6.contains(&mapped))
     {
-        return Err(format!(
-            "`{text}` covers IPv4 in IPv6 form; write IPv4 networks as IPv4"
-        ));
+        return Err(NetworkError::Ipv4Mapped(text.into()));
     }
     Ok(net)
 }
@@ -149,31 +264,41 @@ pub(crate) const PRIVATE_NETWORKS: [&str; 6] = [
 ];
 
 /// Parses a network that must be private, as required for cleartext logins.
-pub(crate) fn parse_private_network(text: &str) -> Result<IpNet, String> {
+pub(crate) fn parse_private_network(text: &str) -> Result<IpNet, NetworkError> {
     let network = parse_network(text)?;
     let mut outer = PRIVATE_NETWORKS.iter().filter_map(|one| one.parse().ok());
-    match outer.any(|outer: IpNet| outer.contains(&network)) {
-        true => Ok(network),
-        false => Err(format!(
-            "`{text}` is no private network, and everybody on the way would read the passwords; write a part of {}",
-            PRIVATE_NETWORKS.join(", ")
-        )),
+    if outer.any(|outer: IpNet| outer.contains(&network)) {
+        Ok(network)
+    } else {
+        Err(NetworkError::NotPrivate(text.into()))
     }
 }
 
 /// Parses a network of trusted proxies.
-pub(crate) fn parse_proxy_network(text: &str) -> Result<IpNet, String> {
+pub(crate) fn parse_proxy_network(text: &str) -> Result<IpNet, NetworkError> {
     let network = text.parse::<IpNet>();
     if network.is_ok_and(|network| network.prefix_len() == 0) {
-        return Err(format!(
-            "`{text}` is everybody, and everybody could write any address in a header; name the networks of your proxies"
-        ));
+        return Err(NetworkError::AnyProxy(text.into()));
     }
     parse_network(text)
 }
 
+/// An invalid DNS server address. Each variant holds the input.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ResolverError {
+    /// The input is a host name, which would itself need a resolver.
+    #[error("`{0}` is a name, and names are found by asking resolvers; {RESOLVER_ADVICE}")]
+    HostName(String),
+    /// The input is not an IP address with an optional port.
+    #[error("`{0}` is no resolver; {RESOLVER_ADVICE}")]
+    Malformed(String),
+}
+
+const RESOLVER_ADVICE: &str =
+    "write its IP address, or address and port like 192.0.2.1:53 or [2001:db8::1]:53";
+
 /// Parses a DNS server as `ip` or `ip:port`. Brackets around a bare IPv6 address are optional.
-pub fn parse_resolver(text: &str) -> Result<SocketAddr, String> {
+pub fn parse_resolver(text: &str) -> Result<SocketAddr, ResolverError> {
     let text = text.trim();
     let bare = text
         .strip_prefix('[')
@@ -187,17 +312,31 @@ pub fn parse_resolver(text: &str) -> Result<SocketAddr, String> {
     };
     address.ok_or_else(|| {
         let is_name = text.contains(|c: char| c.is_ascii_alphabetic()) && !text.contains("::");
-        let reason = match is_name {
-            true => "a name, and names are found by asking resolvers",
-            false => "no resolver",
-        };
-        format!("`{text}` is {reason}; write its IP address, or address and port like 192.0.2.1:53 or [2001:db8::1]:53")
+        if is_name {
+            ResolverError::HostName(text.into())
+        } else {
+            ResolverError::Malformed(text.into())
+        }
     })
 }
 
+/// An invalid size.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QuantityError {
+    /// The input is not a Kubernetes quantity.
+    #[error("`{0}` is no size; write one like 50Mi")]
+    Malformed(String),
+    /// The size does not fit in 64 bits.
+    #[error("`{0}` is too large; write one like 50Mi")]
+    Overflow(String),
+    /// The size is outside the field's range.
+    #[error(transparent)]
+    OutOfBounds(#[from] OutOfBounds<u64>),
+}
+
 /// Parses a Kubernetes quantity such as `52428800`, `50Mi`, `1.5Gi` or `5e7` to bytes, rounding up.
-pub fn parse_quantity(text: &str) -> Result<u64, String> {
-    let wrong = || format!("`{text}` is no size; write one like 50Mi");
+pub fn parse_quantity(text: &str) -> Result<u64, QuantityError> {
+    let wrong = || QuantityError::Malformed(text.into());
     let end = text
         .find(|c: char| !c.is_ascii_digit() && c != '.')
         .unwrap_or(text.len());
@@ -231,37 +370,65 @@ pub fn parse_quantity(text: &str) -> Result<u64, String> {
     let bytes = bytes.map(|bytes| bytes.div_ceil(10_u128.pow(scale)));
     bytes
         .and_then(|bytes| u64::try_from(bytes).ok())
-        .ok_or_else(|| format!("`{text}` is too large; write one like 50Mi"))
+        .ok_or_else(|| QuantityError::Overflow(text.into()))
+}
+
+/// Parses a quantity and checks that it is between `min` and `max` bytes, inclusive.
+pub(crate) fn parse_bounded_quantity(text: &str, min: u64, max: u64) -> Result<u64, QuantityError> {
+    Ok(bounded(parse_quantity(text)?, min, max)?)
+}
+
+/// The input is not a lowercase DNS label.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "`{input}` is no DNS label; write 1 to {LABEL_BYTES_MAX} lower-case letters, digits and inner \
+     hyphens"
+)]
+pub struct InvalidLabel {
+    input: String,
 }
 
 /// Validates a DNS label, as used for resource names, namespaces and classes.
-pub fn parse_label(text: &str) -> Result<String, String> {
+pub fn parse_label(text: &str) -> Result<String, InvalidLabel> {
     if is_label(text) && !text.bytes().any(|b| b.is_ascii_uppercase()) {
         return Ok(text.into());
     }
-    Err(format!(
-        "`{text}` is no DNS label; write 1 to {LABEL_BYTES_MAX} lower-case letters, digits and inner hyphens"
-    ))
+    Err(InvalidLabel { input: text.into() })
 }
+
+/// The input is not a valid name for a Secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this is no name of a Secret: write 1 to {SECRET_NAME_BYTES_MAX} letters, digits, hyphens and \
+     dots; the password itself stands in the Secret"
+)]
+pub(crate) struct InvalidSecretName;
 
 /// Validates a Secret's name, which also names its document or directory. Errors do not quote the
 /// input, which may be the secret itself.
-pub(crate) fn parse_secret_name(text: &str) -> Result<String, String> {
+pub(crate) fn parse_secret_name(text: &str) -> Result<String, InvalidSecretName> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let begins = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-    match begins && text.len() <= SECRET_NAME_BYTES_MAX && text.chars().all(is_name) {
-        true => Ok(text.into()),
-        false => Err(format!(
-            "this is no name of a Secret: write 1 to {SECRET_NAME_BYTES_MAX} letters, digits, hyphens and dots; the password itself \
-             stands in the Secret"
-        )),
+    if begins && text.len() <= SECRET_NAME_BYTES_MAX && text.chars().all(is_name) {
+        Ok(text.into())
+    } else {
+        Err(InvalidSecretName)
     }
 }
 
+/// A number outside its inclusive range.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{value} is out of bounds; write {min} to {max}")]
+pub struct OutOfBounds<T> {
+    value: T,
+    min: T,
+    max: T,
+}
+
 /// Checks that `value` is between `min` and `max`, inclusive.
-pub(crate) fn bounded<T: PartialOrd + Display>(value: T, min: T, max: T) -> Result<T, String> {
+pub(crate) fn bounded<T: PartialOrd>(value: T, min: T, max: T) -> Result<T, OutOfBounds<T>> {
     if value < min || value > max {
-        return Err(format!("{value} is out of bounds; write {min} to {max}"));
+        return Err(OutOfBounds { value, min, max });
     }
     Ok(value)
 }
@@ -300,7 +467,7 @@ mod tests {
             (".", "neither"),
             ("", "neither"),
         ] {
-            let error = parse_host(text).expect_err(text);
+            let error = parse_host(text).expect_err(text).to_string();
             assert!(error.contains(cause), "{text}: {error}");
         }
     }
@@ -322,7 +489,7 @@ mod tests {
             ("192.0.2.1:0", "no resolver"),
             ("", "no resolver"),
         ] {
-            let error = parse_resolver(text).expect_err(text);
+            let error = parse_resolver(text).expect_err(text).to_string();
             assert!(error.contains(cause), "{text}: {error}");
         }
     }
@@ -355,11 +522,11 @@ mod tests {
     #[test]
     fn network_errors_suggest_correct_form() {
         assert_eq!(
-            parse_network("10.0.0.1/8"),
+            parse_network("10.0.0.1/8").map_err(|error| error.to_string()),
             Err("`10.0.0.1/8` has bits set behind its prefix; write 10.0.0.0/8".into())
         );
         assert_eq!(
-            parse_network("192.0.2.1"),
+            parse_network("192.0.2.1").map_err(|error| error.to_string()),
             Err("`192.0.2.1` is an address; write the network 192.0.2.1/32".into())
         );
         for everybody in [

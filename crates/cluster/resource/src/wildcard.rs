@@ -4,20 +4,21 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use crate::validate::parse_any_domain;
+use crate::validate::{DomainError, parse_any_domain};
 
 /// The wildcard that matches every domain, allowing any sender.
 pub const EVERY_DOMAIN: &str = "*";
 
 /// Parses `spec.domain` (`shop.example`, `*.shop.example` or `*`) to lowercase A-labels.
-pub fn parse_declared(text: &str) -> Result<String, String> {
+pub fn parse_declared(text: &str) -> Result<String, DomainError> {
     match text.strip_prefix("*.") {
         _ if text == EVERY_DOMAIN => Ok(text.into()),
         Some(above) => {
             let declared = format!("*.{}", parse_any_domain(above)?);
-            match declared.len() > crate::validate::DOMAIN_BYTES_MAX {
-                true => Err(format!("`{text}` is too long; no domain is below it")),
-                false => Ok(declared),
+            if declared.len() > crate::validate::DOMAIN_BYTES_MAX {
+                Err(DomainError::WildcardTooLong(text.into()))
+            } else {
+                Ok(declared)
             }
         }
         None => parse_any_domain(text),

@@ -21,7 +21,7 @@ pub struct NewKey {
 /// Prints only the record on standard output, so that it can be appended to a zone file.
 pub fn run(command: DkimCommand) -> Result<(), Failure> {
     let DkimCommand::Generate(settings) = command;
-    let domain = parse_domain(settings.domain.trim()).map_err(Failure::Usage)?;
+    let domain = parse_domain(settings.domain.trim()).map_err(Failure::usage)?;
     let selector = parse_label(&settings.selector)
         .map_err(|error| Failure::usage(format!("--selector: {error}")))?;
     let default_secret = || format!("{selector}-{}", domain.replace('.', "-"));

@@ -67,6 +67,6 @@ impl SealedSinks {
             Some(dir) => read_sealing_keys(dir).map_err(|failure| failure.to_string())?,
             None => SealingKeys::default(),
         };
-        SinkSecrets::open(&sealing, cluster_id, key, sealed)
+        SinkSecrets::open(&sealing, cluster_id, key, sealed).map_err(|error| error.to_string())
     }
 }

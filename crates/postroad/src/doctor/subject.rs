@@ -17,7 +17,7 @@ const OTHER_DOMAIN: &str = "other.invalid";
 /// Returns the subject and the name servers configured in the resources.
 pub fn of(args: &Args) -> Result<(Subject, Vec<SocketAddr>), Failure> {
     let domain = args.domain.as_deref().unwrap_or_default();
-    let domain = parse_domain(domain.trim()).map_err(Failure::Usage)?;
+    let domain = parse_domain(domain.trim()).map_err(Failure::usage)?;
     let host = |flag: &str, text: &Option<String>| {
         let name = parse_hostname(text.as_deref().unwrap_or_default());
         name.map_err(|error| Failure::usage(format!("{flag}: {error}")))

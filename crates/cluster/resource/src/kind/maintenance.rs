@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(feature = "kube")]
+use crate::kind::rules;
+
 /// A weekly period in which the operator may restart healthy pods.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
@@ -15,7 +18,7 @@ pub struct MaintenanceWindow {
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 5)),
-        schemars(extend("x-kubernetes-validations" = [{"rule": "self.matches('^([01]?[0-9]|2[0-3]):[0-5][0-9]$')", "message": "start is a time of day from 00:00 to 23:59"}]))
+        schemars(extend("x-kubernetes-validations" = [rules::WINDOW_START_FORMAT]))
     )]
     pub start: String,
     /// Length of the window in minutes. It may extend past midnight.

@@ -22,6 +22,8 @@ mod maintenance;
 pub(crate) mod queue_pool;
 pub(crate) mod relay_cluster;
 pub(crate) mod relay_domain;
+#[cfg(feature = "kube")]
+pub(crate) mod rules;
 mod smart_host;
 pub(crate) mod submission_account;
 

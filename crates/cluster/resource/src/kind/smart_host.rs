@@ -2,12 +2,18 @@
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(feature = "kube")]
+use crate::kind::rules;
+
 /// A relay that takes our outbound mail.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(
     feature = "kube",
     derive(schemars::JsonSchema),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "!has(self.auth) || !has(self.tls) || self.tls == 'Required' || self.tls == 'Implicit'", "message": "a login is sent only to a server whose certificate was verified: write `tls: Required` or `tls: Implicit`"}, {"rule": "!has(self.caSecretName) || (has(self.tls) ? self.tls == 'Required' || self.tls == 'Implicit' : has(self.auth))", "message": "caSecretName needs `tls: Required` or `tls: Implicit`"}]))
+    schemars(extend("x-kubernetes-validations" = [
+        rules::LOGIN_NEEDS_VERIFIED_TLS,
+        rules::SMART_HOST_CA_NEEDS_TLS,
+    ]))
 )]
 #[serde(rename_all = "camelCase")]
 pub struct SmartHostSpec {
@@ -156,22 +162,10 @@ pub enum SmartHostTls {
     feature = "kube",
     derive(schemars::JsonSchema),
     schemars(extend("x-kubernetes-validations" = [
-        {
-            "rule": "has(self.oauth) && has(self.oauth.credential) && self.oauth.credential == 'WorkloadIdentity' || has(self.secretName) != has(self.clientCertificate)",
-            "message": "write either secretName or clientCertificate"
-        },
-        {
-            "rule": "!has(self.clientCertificate) || !has(self.username) && !has(self.oauth)",
-            "message": "username and oauth are for a login with secretName"
-        },
-        {
-            "rule": "!has(self.oauth) || !has(self.oauth.credential) || self.oauth.credential != 'WorkloadIdentity' || has(self.username) && !has(self.secretName)",
-            "message": "WorkloadIdentity needs username, and no secretName"
-        },
-        {
-            "rule": "!has(self.mechanism) || !has(self.clientCertificate) && has(self.oauth) == (self.mechanism == 'XOAUTH2' || self.mechanism == 'OAUTHBEARER')",
-            "message": "XOAUTH2 and OAUTHBEARER need oauth, and the other mechanisms need a password"
-        }
+        rules::SECRET_OR_CLIENT_CERTIFICATE,
+        rules::CLIENT_CERTIFICATE_EXCLUDES_LOGIN,
+        rules::WORKLOAD_IDENTITY_FIELDS,
+        rules::MECHANISM_MATCHES_CREDENTIAL,
     ]))
 )]
 #[serde(rename_all = "camelCase")]

@@ -110,7 +110,12 @@ fn a_secret_is_read_as_saved_and_opens_only_for_its_sink() {
         "whsec_hunter2!",
         "hunter2hunter2\nhunter2hunter2",
     ] {
-        assert!(!read(wrong.as_bytes()).unwrap_err().contains("hunter2"));
+        assert!(
+            !read(wrong.as_bytes())
+                .unwrap_err()
+                .to_string()
+                .contains("hunter2")
+        );
     }
 
     let sealing = SealingKeys::new(vec![SealingKey::new("1", &[1; 32])]);

@@ -38,19 +38,19 @@ pub fn collect(flags: &Init) -> Result<Answers, Failure> {
     };
     let question = ("--domain", "Domain that your applications send from");
     let domain = prompt.ask(question, flags.domain.as_deref(), None, |text| {
-        fully_qualified(parse_domain(text).map_err(Failure::Usage)?, "example.org")
+        fully_qualified(parse_domain(text).map_err(Failure::usage)?, "example.org")
     })?;
     let question = ("--hostname", "Host name of this relay");
     let default = format!("mail.{domain}");
     let given = flags.hostname.as_deref();
     let hostname = prompt.ask(question, given, Some(&default), |text| {
-        let name = parse_hostname(text).map_err(Failure::Usage)?;
+        let name = parse_hostname(text).map_err(Failure::usage)?;
         fully_qualified(name.unwrap_or_default(), &default)
     })?;
     let smart_host = smart_host(flags, &prompt)?;
     let question = ("--account", "Name of the first application's account");
     let account = prompt.ask(question, flags.account.as_deref(), Some("app"), |text| {
-        parse_label(text).map_err(Failure::Usage)
+        parse_label(text).map_err(Failure::usage)
     })?;
     Ok(Answers {
         domain,

@@ -6,6 +6,8 @@ pub(crate) mod tls;
 use serde::{Deserialize, Serialize};
 
 use crate::kind::common::{ClusterRef, Condition, SharedLimitsSpec, Template};
+#[cfg(feature = "kube")]
+use crate::kind::rules;
 use crate::kind::smart_host::SmartHostSpec;
 use tls::{Dane, MtaSts};
 
@@ -24,11 +26,19 @@ use tls::{Dane, MtaSts};
         shortname = "dp",
         category = "postroad",
         doc = "Nodes of a RelayCluster that deliver mail to the next hop.",
-        scale(spec_replicas_path = ".spec.replicas", status_replicas_path = ".status.replicas", label_selector_path = ".status.selector"),
+        scale(
+            spec_replicas_path = ".spec.replicas",
+            status_replicas_path = ".status.replicas",
+            label_selector_path = ".status.selector"
+        ),
         printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.clusterRef.name"),
         printcolumn(name = "Desired", type_ = "integer", json_path = ".spec.replicas"),
         printcolumn(name = "Ready-Pods", type_ = "integer", json_path = ".status.readyReplicas"),
-        printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
+        printcolumn(
+            name = "Ready",
+            type_ = "string",
+            json_path = ".status.conditions[?(@.type=='Ready')].status"
+        ),
         printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
         validation = crate::schema::short_name_rule()
     )
@@ -36,7 +46,10 @@ use tls::{Dane, MtaSts};
 #[serde(rename_all = "camelCase", default)]
 pub struct DeliveryPoolSpec {
     /// The RelayCluster that this pool belongs to.
-    #[cfg_attr(feature = "kube", schemars(extend("x-kubernetes-validations" = [crate::schema::cluster_ref_rule()])))]
+    #[cfg_attr(
+        feature = "kube",
+        schemars(extend("x-kubernetes-validations" = [rules::CLUSTER_REF_IMMUTABLE]))
+    )]
     pub cluster_ref: ClusterRef,
     /// Number of nodes.
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 500)))]
@@ -124,7 +137,7 @@ impl DeliveryPoolSpec {
 #[cfg_attr(
     feature = "kube",
     derive(schemars::JsonSchema),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "!has(self.smartHost) || !has(self.smartHosts) || self.smartHosts.size() == 0", "message": "both smartHost and smartHosts are written; keep smartHosts, with all hosts in it"}]))
+    schemars(extend("x-kubernetes-validations" = [rules::ONE_SMART_HOST_FIELD]))
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct Egress {
@@ -160,14 +173,8 @@ pub struct Egress {
     feature = "kube",
     derive(schemars::JsonSchema),
     schemars(extend("x-kubernetes-validations" = [
-        {
-            "rule": "has(self.url) != has(self.secretName)",
-            "message": "write either url or secretName"
-        },
-        {
-            "rule": "!has(self.url) || self.url.matches('^http://[^@/ ]+/?$')",
-            "message": "write http://HOST:PORT; a URL with a password belongs in the Secret that secretName names"
-        }
+        rules::PROXY_URL_OR_SECRET,
+        rules::PROXY_URL_WITHOUT_PASSWORD,
     ]))
 )]
 #[serde(rename_all = "camelCase")]

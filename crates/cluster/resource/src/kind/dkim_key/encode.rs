@@ -27,9 +27,10 @@ const PLACEHOLDER_DOMAIN: &str = "smart-hosts.invalid";
 
 /// Builds a DKIM key's document. Only delivery nodes receive it and can unseal it.
 pub fn dkim_key(of: ResourceId<'_>, key: &DkimKeyInfo<'_>, sealed: Sealed) -> Document {
-    let (domain, domain_with_smart_hosts) = match key.has_smart_hosts {
-        true => (PLACEHOLDER_DOMAIN, key.domain),
-        false => (key.domain, ""),
+    let (domain, domain_with_smart_hosts) = if key.has_smart_hosts {
+        (PLACEHOLDER_DOMAIN, key.domain)
+    } else {
+        (key.domain, "")
     };
     let body = KeyBody {
         domain: domain.into(),

@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::kind::common::{Condition, LocalRef};
 use crate::kind::relay_domain::DkimAlgorithm;
+#[cfg(feature = "kube")]
+use crate::kind::rules;
 
 /// A signing key of a domain. The operator creates it; users set only `revoked`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +30,10 @@ use crate::kind::relay_domain::DkimAlgorithm;
         printcolumn(name = "Phase", type_ = "string", json_path = ".status.phase"),
         printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
     ),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "self.domainRef == oldSelf.domainRef && self.domain == oldSelf.domain && self.selector == oldSelf.selector && self.algorithm == oldSelf.algorithm && self.secretName == oldSelf.secretName && self.source == oldSelf.source", "message": "a key is what it is: only revoked can be set"}, {"rule": "!(has(oldSelf.revoked) && oldSelf.revoked) || (has(self.revoked) && self.revoked)", "message": "a revoked key stays revoked"}]))
+    schemars(extend("x-kubernetes-validations" = [
+        rules::KEY_IMMUTABLE,
+        rules::REVOCATION_PERMANENT,
+    ]))
 )]
 #[serde(rename_all = "camelCase")]
 pub struct DkimKeySpec {

@@ -9,8 +9,8 @@ use crate::filters;
 use crate::hostname::parse_hostname;
 use crate::kind::{AuthUse, ClientAddress, EdgePoolSpec, Listener, ListenerProtocol};
 use crate::validate::{
-    bounded, parse_address, parse_domain, parse_private_network, parse_proxy_network,
-    parse_quantity,
+    bounded, parse_address, parse_bounded_quantity, parse_domain, parse_private_network,
+    parse_proxy_network,
 };
 
 /// Minimum configurable message size. RFC 5321 section 4.5.3.1.7 requires 64 KiB.
@@ -49,8 +49,7 @@ pub fn edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<FieldError>> {
     check.value("spec.drainSeconds", bounded(spec.drain_seconds, 5, 3600));
     let accept = bounded(spec.accept_seconds(), 0, ACCEPT_SECONDS_MAX);
     check.value("spec.drain.acceptSeconds", accept);
-    let size = parse_quantity(&limits.message_size)
-        .and_then(|size| bounded(size, MESSAGE_SIZE_MIN, MESSAGE_SIZE_MAX));
+    let size = parse_bounded_quantity(&limits.message_size, MESSAGE_SIZE_MIN, MESSAGE_SIZE_MAX);
     let size = check.value("spec.limits.messageSize", size);
     let pause = bounded(spec.greeting_pause_seconds, 0, GREETING_PAUSE_MAX);
     let pause = check.value("spec.greetingPauseSeconds", pause);

@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+#[cfg(feature = "kube")]
+use crate::kind::rules;
+
 /// Maximum milters per pool. Sites run two or three (spam, viruses, signatures), and each adds
 /// latency.
 pub(crate) const MILTERS_MAX: usize = 8;
@@ -93,7 +96,7 @@ pub struct BlockListSpec {
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = ANSWERS_MAX), inner(length(max = 15))),
-        schemars(extend("x-kubernetes-validations" = [{"rule": "self.all(a, a.startsWith('127.') && isIP(a))", "message": "each answer is an address in 127.0.0.0/8, like 127.0.0.2"}]))
+        schemars(extend("x-kubernetes-validations" = [rules::BLOCK_LIST_ANSWERS_LOOPBACK]))
     )]
     pub answers: Vec<String>,
 }

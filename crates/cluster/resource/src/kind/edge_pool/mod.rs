@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::kind::common::{ClusterRef, Condition, Template};
 use crate::kind::issuer_ref::IssuerRef;
+#[cfg(feature = "kube")]
+use crate::kind::rules;
 use extension::SmtpExtension;
 use filters::{BlockListSpec, MilterSpec};
 
@@ -29,21 +31,40 @@ use filters::{BlockListSpec, MilterSpec};
         shortname = "ep",
         category = "postroad",
         doc = "Nodes of a RelayCluster that accept mail by SMTP.",
-        scale(spec_replicas_path = ".spec.replicas", status_replicas_path = ".status.replicas", label_selector_path = ".status.selector"),
+        scale(
+            spec_replicas_path = ".spec.replicas",
+            status_replicas_path = ".status.replicas",
+            label_selector_path = ".status.selector"
+        ),
         printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.clusterRef.name"),
         printcolumn(name = "Desired", type_ = "integer", json_path = ".spec.replicas"),
         printcolumn(name = "Ready-Pods", type_ = "integer", json_path = ".status.readyReplicas"),
         printcolumn(name = "Address", type_ = "string", json_path = ".status.addresses[0]"),
-        printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
+        printcolumn(
+            name = "Ready",
+            type_ = "string",
+            json_path = ".status.conditions[?(@.type=='Ready')].status"
+        ),
         printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
         validation = crate::schema::short_name_rule()
     ),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "has(self.listeners) && self.listeners.size() > 0", "message": "listeners is needed: name at least one, like {name: smtp, protocol: SMTP, port: 25}"}, {"rule": "!has(self.listeners) || self.listeners.all(a, self.listeners.exists_one(b, a.port == b.port))", "message": "two listeners have the same port"}, {"rule": "!has(self.listeners) || self.listeners.all(a, self.listeners.exists_one(b, (has(a.containerPort) ? a.containerPort : (a.port < 1024 ? a.port + 2500 : a.port)) == (has(b.containerPort) ? b.containerPort : (b.port < 1024 ? b.port + 2500 : b.port))))", "message": "two listeners have the same port of the pod, which is `port`, or `port` + 2500 below 1024: write another containerPort"}, {"rule": "!has(self.listeners) || self.listeners.all(a, a.protocol == 'Submissions' || self.listeners.all(b, b.protocol == 'Submissions' || (has(a.tls) && has(a.tls.mode) ? a.tls.mode : 'Optional') == (has(b.tls) && has(b.tls.mode) ? b.tls.mode : 'Optional')))", "message": "STARTTLS is the same on all listeners of a pool: write one tls.mode, or make another EdgePool"}, {"rule": "!has(self.listeners) || self.listeners.all(a, a.protocol != 'Submissions' && !(has(a.tls) && has(a.tls.mode) && a.tls.mode == 'Required')) || self.listeners.exists(a, has(a.tls) && (has(a.tls.issuerRef) || (has(a.tls.secretNames) && a.tls.secretNames.size() > 0)))", "message": "a listener that takes mail under TLS only needs a certificate: write tls.secretNames or tls.issuerRef"}, {"rule": "self.service.type == 'LoadBalancer' || (!has(self.service.loadBalancerClass) && self.service.loadBalancerSourceRanges.size() == 0)", "message": "loadBalancerClass and loadBalancerSourceRanges need `type: LoadBalancer`"}, {"rule": "!has(self.clientAddress) || self.clientAddress != 'ProxyProtocol' || (has(self.proxyProtocol) && has(self.proxyProtocol.trustedNetworks) && self.proxyProtocol.trustedNetworks.size() > 0)", "message": "clientAddress: ProxyProtocol needs the networks of the proxies: write proxyProtocol.trustedNetworks"}]))
+    schemars(extend("x-kubernetes-validations" = [
+        rules::LISTENERS_REQUIRED,
+        rules::UNIQUE_PORTS,
+        rules::UNIQUE_CONTAINER_PORTS,
+        rules::SAME_STARTTLS_MODE,
+        rules::TLS_NEEDS_CERTIFICATE,
+        rules::LOAD_BALANCER_FIELDS_NEED_TYPE,
+        rules::PROXY_PROTOCOL_NEEDS_NETWORKS,
+    ]))
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct EdgePoolSpec {
     /// The RelayCluster that this pool belongs to.
-    #[cfg_attr(feature = "kube", schemars(extend("x-kubernetes-validations" = [crate::schema::cluster_ref_rule()])))]
+    #[cfg_attr(
+        feature = "kube",
+        schemars(extend("x-kubernetes-validations" = [rules::CLUSTER_REF_IMMUTABLE]))
+    )]
     pub cluster_ref: ClusterRef,
     /// Number of nodes.
     #[cfg_attr(feature = "kube", schemars(range(min = 0, max = 500)))]
@@ -103,7 +124,7 @@ pub struct EdgePoolSpec {
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = filters::MILTERS_MAX)),
-        schemars(extend("x-kubernetes-validations" = [{"rule": "self.all(a, self.exists_one(b, a.name == b.name))", "message": "each milter has a name of its own"}]))
+        schemars(extend("x-kubernetes-validations" = [rules::UNIQUE_MILTER_NAMES]))
     )]
     pub milters: Vec<MilterSpec>,
     /// DNS block lists (RFC 5782) in which clients that may not relay are looked up.
@@ -139,6 +160,20 @@ impl EdgePoolSpec {
             }
             stated => stated,
         }
+    }
+
+    /// `drain.acceptSeconds`, or the default for the type of the Service.
+    pub fn accept_seconds(&self) -> u32 {
+        let default = match self.service.type_ {
+            // Only kube-proxy has to notice.
+            ServiceType::ClusterIP => 5,
+            // External balancers need several failed health checks, and those of clouds check less
+            // often.
+            ServiceType::NodePort => 30,
+            ServiceType::LoadBalancer => 60,
+        };
+        let declared = self.drain.and_then(|drain| drain.accept_seconds);
+        declared.unwrap_or(default)
     }
 }
 
@@ -202,7 +237,11 @@ pub struct ProxyProtocol {
 #[cfg_attr(
     feature = "kube",
     derive(schemars::JsonSchema),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "!has(self.tls) || !has(self.tls.mode) || (self.tls.mode == 'Implicit') == (self.protocol == 'Submissions')", "message": "TLS from the first octet (Implicit) is what Submissions means, and only it"}, {"rule": "has(self.containerPort) || self.port >= 1024 || self.port + 2500 <= 65535", "message": "write containerPort"}, {"rule": "self.name != 'admin' && (has(self.containerPort) ? self.containerPort : (self.port < 1024 ? self.port + 2500 : self.port)) != 9090", "message": "the name admin and the pod's port 9090 are those of health and metrics"}]))
+    schemars(extend("x-kubernetes-validations" = [
+        rules::IMPLICIT_TLS_IFF_SUBMISSIONS,
+        rules::CONTAINER_PORT_REQUIRED,
+        rules::ADMIN_PORT_RESERVED,
+    ]))
 )]
 #[serde(rename_all = "camelCase")]
 pub struct Listener {
@@ -246,9 +285,10 @@ const PRIVILEGED_PORT_OFFSET: u16 = 2500;
 impl Listener {
     /// Port of the pod.
     pub fn container_port(&self) -> u16 {
-        let usual = match self.port < PRIVILEGED_BELOW {
-            true => self.port + PRIVILEGED_PORT_OFFSET,
-            false => self.port,
+        let usual = if self.port < PRIVILEGED_BELOW {
+            self.port + PRIVILEGED_PORT_OFFSET
+        } else {
+            self.port
         };
         self.container_port.unwrap_or(usual)
     }
@@ -418,7 +458,7 @@ pub struct EdgeLimits {
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 32)),
-        schemars(extend("x-kubernetes-validations" = [{"rule": "isQuantity(self) && quantity(self).compareTo(quantity('64Ki')) >= 0 && quantity(self).compareTo(quantity('128Mi')) <= 0", "message": "messageSize is a quantity from 64Ki to 128Mi"}]))
+        schemars(extend("x-kubernetes-validations" = [rules::MESSAGE_SIZE_RANGE]))
     )]
     pub message_size: String,
     /// Maximum recipients per message (RFC 5321 section 4.5.3.1.8 requires at least 100).

@@ -57,9 +57,7 @@ pub fn event_sink(
         url: url.unwrap_or_default(),
         all_tenants: spec.all_tenants,
         kinds: check.each("spec.events", Kind::ALL.len(), &spec.events, |text| {
-            text.parse::<Kind>()
-                .map(|kind| kind as u32)
-                .map_err(|error| error.to_string())
+            text.parse::<Kind>().map(|kind| kind as u32)
         }),
         classes: check.each("spec.classes", CLASSES_MAX, &spec.classes, |text| {
             parse_label(text)
@@ -77,38 +75,64 @@ pub fn event_sink(
     )))
 }
 
+/// An invalid webhook URL. The input is not quoted, since it may hold a secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum UrlError {
+    /// The scheme is neither HTTP nor HTTPS.
+    #[error("the URL must begin with https:// or http://, like https://shop.example/mail-events")]
+    Scheme,
+    /// The URL exceeds the size limit.
+    #[error("the URL has more than {URL_BYTES_MAX} octets; shorten it")]
+    TooLong,
+    /// The URL has a forbidden character.
+    #[error(
+        "the URL has a blank, a fragment or a special character; percent-encode its path, and \
+         write its host in ASCII"
+    )]
+    Character,
+    /// The URL has a username or password.
+    #[error(
+        "the URL has a user name or password; remove it, and let the receiver verify the signature"
+    )]
+    UserInfo,
+    /// The port is invalid.
+    #[error("the URL's port is not valid; write a number from 1 to 65535")]
+    Port,
+    /// The host is invalid.
+    #[error(
+        "the URL's host is not valid; write a name, an IPv4 address, or an IPv6 address in \
+         brackets"
+    )]
+    Host,
+}
+
 /// Validates URL syntax only. Delivery nodes check the address when they connect. Errors do not
 /// quote the URL, which may contain a password.
-fn parse_url(text: &str) -> Result<String, String> {
+fn parse_url(text: &str) -> Result<String, UrlError> {
     let (scheme, rest) = text.split_once("://").unwrap_or_default();
     let scheme = scheme.to_ascii_lowercase();
     if scheme != "https" && scheme != "http" {
-        return Err(
-            "the URL must begin with https:// or http://, like https://shop.example/mail-events"
-                .into(),
-        );
+        return Err(UrlError::Scheme);
     }
     if text.len() > URL_BYTES_MAX {
-        return Err(format!(
-            "the URL has more than {URL_BYTES_MAX} octets; shorten it"
-        ));
+        return Err(UrlError::TooLong);
     }
     if text.contains(|c: char| !c.is_ascii_graphic() || "#<>`\\\"".contains(c)) {
-        return Err("the URL has a blank, a fragment or a special character; percent-encode its path, and write its host in ASCII".into());
+        return Err(UrlError::Character);
     }
     let authority = rest.split(['/', '?']).next().unwrap_or_default();
     if authority.contains('@') {
-        return Err("the URL has a user name or password; remove it, and let the receiver verify the signature".into());
+        return Err(UrlError::UserInfo);
     }
     let (host, port) = match authority.rsplit_once(':') {
         Some((host, port)) if !authority.ends_with(']') => (host, Some(port)),
         _ => (authority, None),
     };
     if port.is_some_and(|port| !matches!(port.parse::<u16>(), Ok(1..))) {
-        return Err("the URL's port is not valid; write a number from 1 to 65535".into());
+        return Err(UrlError::Port);
     }
     if parse_host(host).is_err() || host.contains(':') != host.starts_with('[') {
-        return Err("the URL's host is not valid; write a name, an IPv4 address, or an IPv6 address in brackets".into());
+        return Err(UrlError::Host);
     }
     Ok(format!("{scheme}://{rest}"))
 }

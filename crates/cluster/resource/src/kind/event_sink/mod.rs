@@ -5,6 +5,8 @@ pub(crate) mod encode;
 use serde::{Deserialize, Serialize};
 
 use crate::kind::common::{ClusterRef, Condition};
+#[cfg(feature = "kube")]
+use crate::kind::rules;
 
 /// A URL to which the events of this namespace's mail are posted, as signed JSON batches.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,17 +24,29 @@ use crate::kind::common::{ClusterRef, Condition};
         category = "postroad",
         doc = "A webhook receiver to which a RelayCluster posts the events of this namespace's mail.",
         printcolumn(name = "URL", type_ = "string", json_path = ".spec.url"),
-        printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
-        printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].reason", priority = 1),
+        printcolumn(
+            name = "Ready",
+            type_ = "string",
+            json_path = ".status.conditions[?(@.type=='Ready')].status"
+        ),
+        printcolumn(
+            name = "Reason",
+            type_ = "string",
+            json_path = ".status.conditions[?(@.type=='Ready')].reason",
+            priority = 1
+        ),
         printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
-        validation = kube::core::Rule::new("self.metadata.name.size() <= 63").message("the name has at most 63 characters")
+        validation = crate::schema::label_name_rule()
     )
 )]
 #[serde(rename_all = "camelCase")]
 pub struct EventSinkSpec {
     /// The RelayCluster that this webhook belongs to.
     #[serde(default)]
-    #[cfg_attr(feature = "kube", schemars(extend("x-kubernetes-validations" = [crate::schema::cluster_ref_rule()])))]
+    #[cfg_attr(
+        feature = "kube",
+        schemars(extend("x-kubernetes-validations" = [rules::CLUSTER_REF_IMMUTABLE]))
+    )]
     pub cluster_ref: ClusterRef,
     /// The receiver's URL. Private addresses and `http://` work only inside the cluster's
     /// `access.sinkNetworks`. The URL is not kept secret.

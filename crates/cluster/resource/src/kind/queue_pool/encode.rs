@@ -2,7 +2,7 @@
 
 use crate::encode::{FieldError, Validator};
 use crate::kind::QueuePoolSpec;
-use crate::validate::{bounded, parse_quantity};
+use crate::validate::{bounded, parse_bounded_quantity};
 
 /// Minimum volume size of a queue node. A smaller one could not hold the log retained for an
 /// unavailable node.
@@ -31,8 +31,7 @@ pub fn queue_pool(spec: &QueuePoolSpec) -> Result<(), Vec<FieldError>> {
             format!("{} is no power of two up to 256", spec.shards),
         );
     }
-    let size =
-        parse_quantity(&spec.storage.size).and_then(|size| bounded(size, VOLUME_MIN, u64::MAX));
+    let size = parse_bounded_quantity(&spec.storage.size, VOLUME_MIN, u64::MAX);
     check.value("spec.storage.size", size);
     check.finish(Some(()))
 }

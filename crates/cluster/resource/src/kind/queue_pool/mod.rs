@@ -5,6 +5,8 @@ pub(crate) mod encode;
 use serde::{Deserialize, Serialize};
 
 use crate::kind::common::{ClusterRef, Condition, Retention, Template};
+#[cfg(feature = "kube")]
+use crate::kind::rules;
 
 /// The queue nodes of a cluster, one pool for each cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -21,23 +23,44 @@ use crate::kind::common::{ClusterRef, Condition, Retention, Template};
         shortname = "qp",
         category = "postroad",
         doc = "The queue nodes of a RelayCluster: replicated mail on volumes of their own.",
-        scale(spec_replicas_path = ".spec.replicas", status_replicas_path = ".status.replicas", label_selector_path = ".status.selector"),
+        scale(
+            spec_replicas_path = ".spec.replicas",
+            status_replicas_path = ".status.replicas",
+            label_selector_path = ".status.selector"
+        ),
         printcolumn(name = "Cluster", type_ = "string", json_path = ".spec.clusterRef.name"),
         printcolumn(name = "Desired", type_ = "integer", json_path = ".spec.replicas"),
-        printcolumn(name = "Members", type_ = "integer", json_path = ".status.replicas", description = "nodes that are in the queue"),
+        printcolumn(
+            name = "Members",
+            type_ = "integer",
+            json_path = ".status.replicas",
+            description = "nodes that are in the queue"
+        ),
         printcolumn(name = "Ready-Pods", type_ = "integer", json_path = ".status.readyReplicas"),
-        printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
-        printcolumn(name = "Operation", type_ = "string", json_path = ".status.operation.type", priority = 1),
+        printcolumn(
+            name = "Ready",
+            type_ = "string",
+            json_path = ".status.conditions[?(@.type=='Ready')].status"
+        ),
+        printcolumn(
+            name = "Operation",
+            type_ = "string",
+            json_path = ".status.operation.type",
+            priority = 1
+        ),
         printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
         validation = crate::schema::short_name_rule(),
         validation = size_rule()
     ),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "self.replicas >= self.replicationFactor", "message": "fewer nodes than copies: replicas must be at least replicationFactor"}]))
+    schemars(extend("x-kubernetes-validations" = [rules::REPLICAS_COVER_REPLICATION]))
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct QueuePoolSpec {
     /// The RelayCluster that this pool belongs to.
-    #[cfg_attr(feature = "kube", schemars(extend("x-kubernetes-validations" = [crate::schema::cluster_ref_rule()])))]
+    #[cfg_attr(
+        feature = "kube",
+        schemars(extend("x-kubernetes-validations" = [rules::CLUSTER_REF_IMMUTABLE]))
+    )]
     pub cluster_ref: ClusterRef,
     /// Number of queue nodes. More nodes add capacity; each shard stays on `replicationFactor` of
     /// them.
@@ -48,14 +71,17 @@ pub struct QueuePoolSpec {
     #[cfg_attr(
         feature = "kube",
         schemars(range(min = 1, max = 5)),
-        schemars(extend("x-kubernetes-validations" = [{"rule": "self in [1, 3, 5]", "message": "a shard has 1, 3 or 5 copies"}]))
+        schemars(extend("x-kubernetes-validations" = [rules::REPLICATION_FACTOR_VALUES]))
     )]
     pub replication_factor: i32,
     /// Number of Raft groups besides the control group, a power of two. It cannot be changed later.
     #[cfg_attr(
         feature = "kube",
         schemars(range(min = 1, max = 256)),
-        schemars(extend("x-kubernetes-validations" = [{"rule": "self in [1, 2, 4, 8, 16, 32, 64, 128, 256]", "message": "shards is a power of two, at most 256"}, {"rule": "self == oldSelf", "message": "shards cannot be changed: a message's shard is fixed by its id"}]))
+        schemars(extend("x-kubernetes-validations" = [
+            rules::SHARDS_POWER_OF_TWO,
+            rules::SHARDS_IMMUTABLE,
+        ]))
     )]
     pub shards: i32,
     /// Volumes of the nodes.
@@ -65,7 +91,7 @@ pub struct QueuePoolSpec {
     #[cfg_attr(
         feature = "kube",
         schemars(range(min = 0, max = 604800)),
-        schemars(extend("x-kubernetes-validations" = [{"rule": "self == 0 || self >= 60", "message": "write 0 to never replace a node, else at least 60"}]))
+        schemars(extend("x-kubernetes-validations" = [rules::REPLACE_AFTER_MIN]))
     )]
     pub replace_after_seconds: i32,
     /// Settings that are added to the pods; each field replaces that of the RelayCluster's
@@ -103,7 +129,7 @@ impl Default for QueuePoolSpec {
 #[cfg_attr(
     feature = "kube",
     derive(schemars::JsonSchema),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "has(self.storageClassName) == has(oldSelf.storageClassName) && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)", "message": "storageClassName cannot be changed: make a new pool"}]))
+    schemars(extend("x-kubernetes-validations" = [rules::STORAGE_CLASS_IMMUTABLE]))
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct Storage {
@@ -112,7 +138,7 @@ pub struct Storage {
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 32)),
-        schemars(extend("x-kubernetes-validations" = [{"rule": "isQuantity(self) && quantity(self).compareTo(quantity('2Gi')) >= 0", "message": "size is a quantity of at least 2Gi"}]))
+        schemars(extend("x-kubernetes-validations" = [rules::VOLUME_SIZE_MIN]))
     )]
     pub size: String,
     /// StorageClass of the volumes; absent: the default one of Kubernetes. It cannot be changed

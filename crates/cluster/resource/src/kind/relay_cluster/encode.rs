@@ -12,7 +12,7 @@ use crate::hostname::parse_hostname;
 use crate::kind::{LogAddresses, RelayClusterSpec};
 use crate::pacing::Pacing;
 use crate::target::{Target, TlsPolicy, parse_next_hop, target_body};
-use crate::validate::{bounded, parse_address, parse_network, parse_resolver};
+use crate::validate::{NetworkError, bounded, parse_address, parse_network, parse_resolver};
 
 /// Maximum entries in each network list of a RelayCluster.
 const CLUSTER_NETWORKS_MAX: usize = 64;
@@ -113,11 +113,12 @@ pub fn relay_cluster(
         "spec.access.sinkNetworks",
         CLUSTER_NETWORKS_MAX,
         &spec.access.sink_networks,
-        |text| match text.ends_with("/0") {
-            true => Err(format!(
-                "`{text}` covers every address; name the networks of your receivers"
-            )),
-            false => parse_network(text),
+        |text| {
+            if text.ends_with("/0") {
+                Err(NetworkError::AnyReceiver(text.clone()))
+            } else {
+                parse_network(text)
+            }
         },
     );
     let next_hop_networks = spec.access.next_hop_networks.as_ref().map(|texts| {

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::kind::common::{Condition, LocalRef, Retention, Template};
 use crate::kind::maintenance::MaintenanceWindow;
+#[cfg(feature = "kube")]
+use crate::kind::rules;
 
 /// Cluster-wide settings, including access control, DNS and retries.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -26,11 +28,35 @@ use crate::kind::maintenance::MaintenanceWindow;
         shortname = "rc",
         category = "postroad",
         doc = "One mail relay: its certificates, keys and policies. Pools and domains refer to it by clusterRef.",
-        printcolumn(name = "Edge", type_ = "string", json_path = ".status.edge", description = "edge nodes ready/desired"),
-        printcolumn(name = "Queue", type_ = "string", json_path = ".status.queue", description = "queue nodes ready/desired"),
-        printcolumn(name = "Delivery", type_ = "string", json_path = ".status.delivery", description = "delivery nodes ready/desired"),
-        printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
-        printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].reason", priority = 1),
+        printcolumn(
+            name = "Edge",
+            type_ = "string",
+            json_path = ".status.edge",
+            description = "edge nodes ready/desired"
+        ),
+        printcolumn(
+            name = "Queue",
+            type_ = "string",
+            json_path = ".status.queue",
+            description = "queue nodes ready/desired"
+        ),
+        printcolumn(
+            name = "Delivery",
+            type_ = "string",
+            json_path = ".status.delivery",
+            description = "delivery nodes ready/desired"
+        ),
+        printcolumn(
+            name = "Ready",
+            type_ = "string",
+            json_path = ".status.conditions[?(@.type=='Ready')].status"
+        ),
+        printcolumn(
+            name = "Reason",
+            type_ = "string",
+            json_path = ".status.conditions[?(@.type=='Ready')].reason",
+            priority = 1
+        ),
         printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
         validation = crate::schema::short_name_rule()
     )
@@ -181,7 +207,7 @@ pub enum Switch {
 #[cfg_attr(
     feature = "kube",
     derive(schemars::JsonSchema),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "self.caDays >= 4 * self.leafDays", "message": "the CA must live at least four times as long as leaves: raise caDays or lower leafDays"}]))
+    schemars(extend("x-kubernetes-validations" = [rules::CA_OUTLIVES_LEAVES]))
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct InternalTls {
@@ -277,7 +303,7 @@ impl Access {
 #[cfg_attr(
     feature = "kube",
     derive(schemars::JsonSchema),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "(self.from == 'Selector') == has(self.selector)", "message": "selector is written exactly with `from: Selector`"}]))
+    schemars(extend("x-kubernetes-validations" = [rules::SELECTOR_IFF_FROM_SELECTOR]))
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct AllowedNamespaces {
@@ -404,7 +430,10 @@ pub enum KeyCheck {
 #[cfg_attr(
     feature = "kube",
     derive(schemars::JsonSchema),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "self.maxSeconds >= self.firstSeconds", "message": "maxSeconds must be at least firstSeconds"}, {"rule": "self.delayNoticeAfterHours <= self.giveUpAfterHours", "message": "delayNoticeAfterHours must be at most giveUpAfterHours; 0 sends no notice"}]))
+    schemars(extend("x-kubernetes-validations" = [
+        rules::RETRY_MAX_AT_LEAST_FIRST,
+        rules::DELAY_NOTICE_BEFORE_GIVE_UP,
+    ]))
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct RetrySpec {

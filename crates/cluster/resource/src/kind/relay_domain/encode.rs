@@ -12,7 +12,9 @@ use crate::kind::{
 use crate::recipients;
 use crate::smart_host::{self, LoginError};
 use crate::target::{Host, Target, TlsPolicy, parse_ca, parse_next_hop, target_body};
-use crate::validate::{bounded, parse_domain, parse_label, parse_network};
+use crate::validate::{
+    HostError, InvalidLabel, OutOfBounds, bounded, parse_domain, parse_label, parse_network,
+};
 use crate::wildcard::{EVERY_DOMAIN, parse_declared};
 
 /// Maximum targets per domain.
@@ -54,7 +56,7 @@ const CHANGED_IN_TRANSIT: [&str; 11] = [
 pub fn relay_domain(
     of: ResourceId<'_>,
     spec: &RelayDomainSpec,
-    habitat: ResourceSource,
+    source: ResourceSource,
 ) -> Result<Document, Vec<FieldError>> {
     let mut check = Validator::default();
     let domain = check.value("spec.domain", parse_declared(&spec.domain));
@@ -71,7 +73,7 @@ pub fn relay_domain(
         let mut targets = Vec::new();
         for (n, one) in check.numbered("spec.inbound.targets", TARGETS_MAX, &inbound.targets) {
             let field = format!("spec.inbound.targets[{n}]");
-            if let Some(target) = check.value(&field, parse_target(one, of.namespace, habitat)) {
+            if let Some(target) = check.value(&field, parse_target(one, of.namespace, source)) {
                 let secret = one.ca_secret_name.as_deref();
                 let ca = parse_ca(&mut check, &field, of.namespace, secret, target.tls);
                 targets.push(Target { ca, ..target });
@@ -292,22 +294,48 @@ fn sign_headers(check: &mut Validator, names: &[String]) {
     }
 }
 
+/// An invalid inbound target.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum TargetError {
+    /// The port is zero.
+    #[error("port: {0}")]
+    Port(#[from] OutOfBounds<u16>),
+    /// LMTP was chosen, but the port is still SMTP's default.
+    #[error("port: write the one on which the server speaks LMTP, like `port: 24`")]
+    LmtpOnSmtpPort,
+    /// A resource from a file references a Service.
+    #[error("serviceRef works on Kubernetes only; write host: NAME")]
+    ServiceOutsideKubernetes,
+    /// Both `host` and `serviceRef` are set.
+    #[error("both host and serviceRef; write one of them")]
+    HostAndService,
+    /// Neither `host` nor `serviceRef` is set.
+    #[error("host is missing; write host: NAME")]
+    MissingHost,
+    /// The Service's name is invalid.
+    #[error(transparent)]
+    ServiceName(#[from] InvalidLabel),
+    /// The host is invalid or forbidden.
+    #[error(transparent)]
+    Host(#[from] HostError),
+}
+
 fn parse_target(
     spec: &TargetSpec,
     namespace: &str,
-    habitat: ResourceSource,
-) -> Result<Target, String> {
-    let port = bounded(spec.port, 1, u16::MAX).map_err(|text| format!("port: {text}"))?;
-    let host = match (&spec.host, &spec.service_ref, habitat) {
+    source: ResourceSource,
+) -> Result<Target, TargetError> {
+    let port = bounded(spec.port, 1, u16::MAX)?;
+    let host = match (&spec.host, &spec.service_ref, source) {
         (_, Some(_), ResourceSource::Files) => {
-            return Err("serviceRef works on Kubernetes only; write host: NAME".into());
+            return Err(TargetError::ServiceOutsideKubernetes);
         }
-        (Some(_), Some(_), _) => return Err("both host and serviceRef; write one of them".into()),
+        (Some(_), Some(_), _) => return Err(TargetError::HostAndService),
         (None, Some(service), ResourceSource::Kubernetes) => {
             Host::Name(format!("{}.{namespace}.svc", parse_label(&service.name)?))
         }
         (Some(host), None, _) => parse_next_hop(host)?,
-        (None, None, _) => return Err("host is missing; write host: NAME".into()),
+        (None, None, _) => return Err(TargetError::MissingHost),
     };
     let tls = match spec.tls {
         TargetTls::Off => TlsPolicy::Off,
@@ -317,7 +345,7 @@ fn parse_target(
     };
     let lmtp = spec.protocol == TargetProtocol::LMTP;
     if lmtp && port == SMTP_PORT {
-        return Err("port: write the one on which the server speaks LMTP, like `port: 24`".into());
+        return Err(TargetError::LmtpOnSmtpPort);
     }
     Ok(Target {
         host,

@@ -5,6 +5,8 @@ pub(crate) mod encode;
 use serde::{Deserialize, Serialize};
 
 use crate::kind::common::{ClusterRef, Condition, DEFAULT_CLASS, HourlyLimits, LocalRef};
+#[cfg(feature = "kube")]
+use crate::kind::rules;
 use crate::kind::smart_host::SmartHostSpec;
 
 /// A domain that mail is relayed for: inbound (mail *to* it), outbound (mail *from* it), or both.
@@ -23,21 +25,52 @@ use crate::kind::smart_host::SmartHostSpec;
         category = "postroad",
         doc = "A domain that a RelayCluster relays mail for: inbound (mail to it), outbound (mail from it), or both.",
         printcolumn(name = "Domain", type_ = "string", json_path = ".spec.domain"),
-        printcolumn(name = "In", type_ = "boolean", json_path = ".status.inbound", description = "mail to it is accepted"),
-        printcolumn(name = "Out", type_ = "boolean", json_path = ".status.outbound", description = "mail from it is accepted"),
-        printcolumn(name = "DKIM", type_ = "string", json_path = ".status.activeSelectors", description = "selectors that sign"),
-        printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
-        printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].reason", priority = 1),
+        printcolumn(
+            name = "In",
+            type_ = "boolean",
+            json_path = ".status.inbound",
+            description = "mail to it is accepted"
+        ),
+        printcolumn(
+            name = "Out",
+            type_ = "boolean",
+            json_path = ".status.outbound",
+            description = "mail from it is accepted"
+        ),
+        printcolumn(
+            name = "DKIM",
+            type_ = "string",
+            json_path = ".status.activeSelectors",
+            description = "selectors that sign"
+        ),
+        printcolumn(
+            name = "Ready",
+            type_ = "string",
+            json_path = ".status.conditions[?(@.type=='Ready')].status"
+        ),
+        printcolumn(
+            name = "Reason",
+            type_ = "string",
+            json_path = ".status.conditions[?(@.type=='Ready')].reason",
+            priority = 1
+        ),
         printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
-        validation = kube::core::Rule::new("self.metadata.name.size() <= 63").message("the name has at most 63 characters")
+        validation = crate::schema::label_name_rule()
     ),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "has(self.inbound) || has(self.outbound)", "message": "neither inbound nor outbound: write `inbound: {}` to accept mail to the domain, `outbound` to accept mail from it"}, {"rule": "self.domain != '*' || !has(self.inbound)", "message": "`*` is for outbound only: who takes mail to every domain is an open relay; name your domains"}, {"rule": "self.domain != '*' || !has(self.outbound) || self.outbound.dkim.mode != 'Imported'", "message": "no key signs for every domain; give keys to RelayDomains of the domains that have them"}]))
+    schemars(extend("x-kubernetes-validations" = [
+        rules::INBOUND_OR_OUTBOUND,
+        rules::EVERY_DOMAIN_OUTBOUND_ONLY,
+        rules::EVERY_DOMAIN_UNSIGNED,
+    ]))
 )]
 #[serde(rename_all = "camelCase")]
 pub struct RelayDomainSpec {
     /// The RelayCluster that this domain belongs to.
     #[serde(default)]
-    #[cfg_attr(feature = "kube", schemars(extend("x-kubernetes-validations" = [crate::schema::cluster_ref_rule()])))]
+    #[cfg_attr(
+        feature = "kube",
+        schemars(extend("x-kubernetes-validations" = [rules::CLUSTER_REF_IMMUTABLE]))
+    )]
     pub cluster_ref: ClusterRef,
     /// The domain, unique in a cluster. `*.shop.example` is every domain below shop.example that
     /// has no declaration of its own; `*`, for outbound and in the cluster's own namespace only,
@@ -46,7 +79,7 @@ pub struct RelayDomainSpec {
     #[cfg_attr(
         feature = "kube",
         schemars(schema_with = "crate::schema::declared_domain"),
-        schemars(extend("x-kubernetes-validations" = [{"rule": "self == oldSelf", "message": "domain cannot be changed: make a new RelayDomain"}]))
+        schemars(extend("x-kubernetes-validations" = [rules::DOMAIN_IMMUTABLE]))
     )]
     pub domain: String,
     /// Mail to the domain is accepted.
@@ -124,7 +157,7 @@ impl Verification {
 #[cfg_attr(
     feature = "kube",
     derive(schemars::JsonSchema),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "(self.mode == 'List') == (self.list.size() > 0)", "message": "a list is written exactly with `mode: List`"}]))
+    schemars(extend("x-kubernetes-validations" = [rules::LIST_IFF_LIST_MODE]))
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct RecipientsSpec {
@@ -158,7 +191,11 @@ pub enum RecipientsMode {
 #[cfg_attr(
     feature = "kube",
     derive(schemars::JsonSchema),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "has(self.host) != has(self.serviceRef)", "message": "write either host or serviceRef"}, {"rule": "self.protocol != 'LMTP' || self.port != 25", "message": "write the port on which the server speaks LMTP, like `port: 24`"}, {"rule": "!has(self.caSecretName) || self.tls == 'Required'", "message": "caSecretName needs `tls: Required`"}]))
+    schemars(extend("x-kubernetes-validations" = [
+        rules::HOST_OR_SERVICE,
+        rules::LMTP_NEEDS_PORT,
+        rules::TARGET_CA_NEEDS_TLS,
+    ]))
 )]
 #[serde(rename_all = "camelCase")]
 pub struct TargetSpec {
@@ -242,10 +279,7 @@ pub struct OutboundSpec {
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 4)),
-        schemars(extend("x-kubernetes-validations" = [{
-            "rule": "self.all(h, !has(h.auth) || !has(h.auth.oauth) || !has(h.auth.oauth.credential) || h.auth.oauth.credential != 'WorkloadIdentity')",
-            "message": "WorkloadIdentity is allowed only in a DeliveryPool"
-        }]))
+        schemars(extend("x-kubernetes-validations" = [rules::NO_TENANT_WORKLOAD_IDENTITY]))
     )]
     pub smart_hosts: Vec<SmartHostSpec>,
     /// DKIM signatures (RFC 6376).
@@ -285,7 +319,7 @@ impl Default for OutboundSpec {
 #[cfg_attr(
     feature = "kube",
     derive(schemars::JsonSchema),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "(self.mode == 'Imported') == (self.keys.size() > 0)", "message": "keys are written exactly with `mode: Imported`"}]))
+    schemars(extend("x-kubernetes-validations" = [rules::KEYS_IFF_IMPORTED]))
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct DkimSpec {
@@ -312,7 +346,7 @@ pub struct DkimSpec {
     #[cfg_attr(
         feature = "kube",
         schemars(range(min = 0, max = 3650)),
-        schemars(extend("x-kubernetes-validations" = [{"rule": "self == 0 || self >= 7", "message": "write 0 to never rotate, else at least 7"}]))
+        schemars(extend("x-kubernetes-validations" = [rules::ROTATE_AFTER_MIN]))
     )]
     pub rotate_after_days: u32,
     /// How many days a key's record must stay after it stops signing, so that queued mail can still

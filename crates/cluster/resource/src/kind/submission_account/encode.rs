@@ -113,24 +113,39 @@ pub fn submission_account(
     check.document(document)
 }
 
+/// An invalid field of a SubmissionAccount.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum AccountFieldError {
+    /// The input may be a plaintext password, so it is not quoted.
+    #[error(
+        "this is no verifier, and if it is the password, everybody can read it who reads this \
+         file: take it out, and let `postroad account` make another"
+    )]
+    NotAVerifier,
+    /// The verifier is well-formed but unacceptable.
+    #[error(transparent)]
+    Verifier(sasl::VerifierError),
+    /// The username has whitespace or the wrong length.
+    #[error(
+        "`{0}` is no name to log in with; write 1 to {USERNAME_BYTES_MAX} characters without \
+         blanks"
+    )]
+    Username(String),
+}
+
 /// Parses a verifier. Errors do not quote the input, which may be a misplaced password.
-fn parse_verifier(text: &str) -> Result<Verifier, String> {
+fn parse_verifier(text: &str) -> Result<Verifier, AccountFieldError> {
     text.parse().map_err(|error| match error {
-        sasl::VerifierError::Malformed => {
-            "this is no verifier, and if it is the password, everybody can read it who reads this file: take it out, and let \
-             `postroad account` make another"
-                .to_owned()
-        }
-        error => error.to_string(),
+        sasl::VerifierError::Malformed => AccountFieldError::NotAVerifier,
+        error => AccountFieldError::Verifier(error),
     })
 }
 
-fn parse_username(text: &str) -> Result<String, String> {
+fn parse_username(text: &str) -> Result<String, AccountFieldError> {
     let is_word = !text.contains(|c: char| c.is_whitespace() || c.is_control());
-    match is_word && (1..=USERNAME_BYTES_MAX).contains(&normalize_username(text).len()) {
-        true => Ok(text.into()),
-        false => Err(format!(
-            "`{text}` is no name to log in with; write 1 to {USERNAME_BYTES_MAX} characters without blanks"
-        )),
+    if is_word && (1..=USERNAME_BYTES_MAX).contains(&normalize_username(text).len()) {
+        Ok(text.into())
+    } else {
+        Err(AccountFieldError::Username(text.into()))
     }
 }

@@ -5,6 +5,8 @@ pub(crate) mod encode;
 use serde::{Deserialize, Serialize};
 
 use crate::kind::common::{ClusterRef, Condition, HourlyLimits};
+#[cfg(feature = "kube")]
+use crate::kind::rules;
 
 /// An application that logs in to send mail, and what it may send.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,17 +26,32 @@ use crate::kind::common::{ClusterRef, Condition, HourlyLimits};
         printcolumn(name = "Username", type_ = "string", json_path = ".status.username"),
         printcolumn(name = "Senders", type_ = "string", json_path = ".spec.senders"),
         printcolumn(name = "State", type_ = "string", json_path = ".spec.state"),
-        printcolumn(name = "Ready", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].status"),
-        printcolumn(name = "Reason", type_ = "string", json_path = ".status.conditions[?(@.type=='Ready')].reason", priority = 1),
+        printcolumn(
+            name = "Ready",
+            type_ = "string",
+            json_path = ".status.conditions[?(@.type=='Ready')].status"
+        ),
+        printcolumn(
+            name = "Reason",
+            type_ = "string",
+            json_path = ".status.conditions[?(@.type=='Ready')].reason",
+            priority = 1
+        ),
         printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp"),
-        validation = kube::core::Rule::new("self.metadata.name.size() <= 63").message("the name has at most 63 characters")
+        validation = crate::schema::label_name_rule()
     ),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "[has(self.secretName), has(self.serviceAccountName), has(self.verifiers) && self.verifiers.size() > 0].exists_one(one, one)", "message": "write one of secretName (the Secret with the password), serviceAccountName and verifiers"}, {"rule": "has(self.senders) && self.senders.size() > 0", "message": "senders is needed: name the domains or addresses that the account sends from"}]))
+    schemars(extend("x-kubernetes-validations" = [
+        rules::ONE_CREDENTIAL_SOURCE,
+        rules::SENDERS_REQUIRED,
+    ]))
 )]
 #[serde(rename_all = "camelCase", default)]
 pub struct SubmissionAccountSpec {
     /// The RelayCluster that this account belongs to.
-    #[cfg_attr(feature = "kube", schemars(extend("x-kubernetes-validations" = [crate::schema::cluster_ref_rule()])))]
+    #[cfg_attr(
+        feature = "kube",
+        schemars(extend("x-kubernetes-validations" = [rules::CLUSTER_REF_IMMUTABLE]))
+    )]
     pub cluster_ref: ClusterRef,
     /// Login name, case-insensitively unique in a cluster. The part after an `@` must be the
     /// namespace or one of its domains. Absent: `username` of the Secret, or else
@@ -57,7 +74,7 @@ pub struct SubmissionAccountSpec {
     #[cfg_attr(
         feature = "kube",
         schemars(length(max = 2), inner(length(min = 1, max = 512))),
-        schemars(extend("x-kubernetes-validations" = [{"rule": "self.all(v, v.startsWith('SCRAM-SHA-256$'))", "message": "a verifier begins with SCRAM-SHA-256$, as `postroad account` makes it; it is not the password"}]))
+        schemars(extend("x-kubernetes-validations" = [rules::VERIFIER_FORMAT]))
     )]
     pub verifiers: Vec<String>,
     /// The ServiceAccount, of the same namespace, whose pods log in with their tokens for the

@@ -152,12 +152,17 @@ fn provider(
     }
 }
 
+/// A provider's MX suffix is not a domain name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`{input}` is no suffix of host names; write whole labels, like mx.example.net")]
+struct InvalidSuffix {
+    input: String,
+}
+
 /// Parses a hostname suffix to lowercase A-labels, ignoring a leading `*.` or `.`.
-fn parse_suffix(text: &str) -> Result<String, String> {
+fn parse_suffix(text: &str) -> Result<String, InvalidSuffix> {
     let bare = text.strip_prefix("*.").or_else(|| text.strip_prefix('.'));
-    parse_any_domain(bare.unwrap_or(text)).map_err(|_| {
-        format!("`{text}` is no suffix of host names; write whole labels, like mx.example.net")
-    })
+    parse_any_domain(bare.unwrap_or(text)).map_err(|_| InvalidSuffix { input: text.into() })
 }
 
 fn tenant(check: &mut Validator, field: &str, spec: &TenantPacingSpec) -> TenantBody {
@@ -208,13 +213,16 @@ fn rule(check: &mut Validator, field: &str, spec: &ReplyRuleSpec, known: &[&str]
         check.fault(under("action"), text);
     }
     if let Some(seconds) = spec.pause_seconds {
-        let seconds = match action.default_pause() {
-            Some(_) => bounded(seconds, 1, PAUSE_SECONDS_MAX),
-            None => Err(format!(
-                "{action:?} has no pause; remove this field, or write SlowDown, PauseProvider or PauseSender"
-            )),
-        };
-        check.value(&under("pauseSeconds"), seconds);
+        let field = under("pauseSeconds");
+        if action.default_pause().is_some() {
+            check.value(&field, bounded(seconds, 1, PAUSE_SECONDS_MAX));
+        } else {
+            let text = format!(
+                "{action:?} has no pause; remove this field, or write SlowDown, PauseProvider or \
+                 PauseSender"
+            );
+            check.fault(field, text);
+        }
     }
     ReplyRuleBody {
         name: spec.name.clone(),

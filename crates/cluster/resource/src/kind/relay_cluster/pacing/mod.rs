@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::Switch;
 use crate::kind::common::SharedLimitsSpec;
+#[cfg(feature = "kube")]
+use crate::kind::rules;
 
 /// Delivery pacing. The limits are shared by all delivery nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,7 +96,10 @@ pub(crate) fn default_weight() -> u32 {
 #[cfg_attr(
     feature = "kube",
     derive(schemars::JsonSchema),
-    schemars(extend("x-kubernetes-validations" = [{"rule": "(self.action != 'Return' && self.action != 'Suppress') || (has(self.codes) && self.codes.size() > 0) || (has(self.enhanced) && self.enhanced.size() > 0) || (has(self.text) && self.text.size() > 0)", "message": "Return and Suppress need codes, enhanced or text: without them all deferred mail would be returned"}, {"rule": "!has(self.pauseSeconds) || self.action == 'SlowDown' || self.action == 'PauseProvider' || self.action == 'PauseSender'", "message": "pauseSeconds is for SlowDown, PauseProvider and PauseSender"}]))
+    schemars(extend("x-kubernetes-validations" = [
+        rules::FINAL_ACTION_NEEDS_PATTERN,
+        rules::PAUSE_NEEDS_PAUSING_ACTION,
+    ]))
 )]
 #[serde(rename_all = "camelCase")]
 pub struct ReplyRuleSpec {

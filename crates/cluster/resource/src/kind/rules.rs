@@ -1,0 +1,346 @@
+//! CEL validation rules of the custom resources, which the API server evaluates.
+//!
+//! Each kind's `encode` module validates the resource again, because files do not pass through an
+//! API server.
+
+use serde::Serialize;
+
+/// One entry of `x-kubernetes-validations`.
+#[derive(Serialize)]
+pub(crate) struct CelRule {
+    /// The CEL expression, which must be true.
+    rule: &'static str,
+    /// The error that the user sees otherwise.
+    message: &'static str,
+}
+
+// All kinds
+
+pub(crate) const CLUSTER_REF_IMMUTABLE: CelRule = CelRule {
+    rule: "self == oldSelf",
+    message: "clusterRef cannot be changed: make a new object",
+};
+
+pub(crate) const CANONICAL_NETWORKS: CelRule = CelRule {
+    rule: "self.all(n, isCIDR(n) && cidr(n).prefixLength() > 0 && cidr(n) == cidr(n).masked())",
+    message: "each network is CIDR with no bits behind its prefix, like 192.0.2.0/24 or \
+        2001:db8::/32, and never /0",
+};
+
+// DeliveryPool
+
+pub(crate) const ONE_SMART_HOST_FIELD: CelRule = CelRule {
+    rule: "!has(self.smartHost) || !has(self.smartHosts) || self.smartHosts.size() == 0",
+    message: "both smartHost and smartHosts are written; keep smartHosts, with all hosts in it",
+};
+
+pub(crate) const PROXY_URL_OR_SECRET: CelRule = CelRule {
+    rule: "has(self.url) != has(self.secretName)",
+    message: "write either url or secretName",
+};
+
+pub(crate) const PROXY_URL_WITHOUT_PASSWORD: CelRule = CelRule {
+    rule: "!has(self.url) || self.url.matches('^http://[^@/ ]+/?$')",
+    message: "write http://HOST:PORT; a URL with a password belongs in the Secret that secretName \
+        names",
+};
+
+// DkimKey
+
+pub(crate) const KEY_IMMUTABLE: CelRule = CelRule {
+    rule: "self.domainRef == oldSelf.domainRef && self.domain == oldSelf.domain \
+        && self.selector == oldSelf.selector && self.algorithm == oldSelf.algorithm \
+        && self.secretName == oldSelf.secretName && self.source == oldSelf.source",
+    message: "a key is what it is: only revoked can be set",
+};
+
+pub(crate) const REVOCATION_PERMANENT: CelRule = CelRule {
+    rule: "!(has(oldSelf.revoked) && oldSelf.revoked) || (has(self.revoked) && self.revoked)",
+    message: "a revoked key stays revoked",
+};
+
+// EdgePool
+
+pub(crate) const BLOCK_LIST_ANSWERS_LOOPBACK: CelRule = CelRule {
+    rule: "self.all(a, a.startsWith('127.') && isIP(a))",
+    message: "each answer is an address in 127.0.0.0/8, like 127.0.0.2",
+};
+
+pub(crate) const LISTENERS_REQUIRED: CelRule = CelRule {
+    rule: "has(self.listeners) && self.listeners.size() > 0",
+    message: "listeners is needed: name at least one, like {name: smtp, protocol: SMTP, port: 25}",
+};
+
+pub(crate) const UNIQUE_PORTS: CelRule = CelRule {
+    rule: "!has(self.listeners) || self.listeners.all(a, self.listeners.exists_one(b, a.port == \
+        b.port))",
+    message: "two listeners have the same port",
+};
+
+pub(crate) const UNIQUE_CONTAINER_PORTS: CelRule = CelRule {
+    rule: "!has(self.listeners) || self.listeners.all(a, self.listeners.exists_one(b, \
+        (has(a.containerPort) ? a.containerPort : (a.port < 1024 ? a.port + 2500 : a.port)) == \
+        (has(b.containerPort) ? b.containerPort : (b.port < 1024 ? b.port + 2500 : b.port))))",
+    message: "two listeners have the same port of the pod, which is `port`, or `port` + 2500 \
+        below 1024: write another containerPort",
+};
+
+pub(crate) const SAME_STARTTLS_MODE: CelRule = CelRule {
+    rule: "!has(self.listeners) || self.listeners.all(a, a.protocol == 'Submissions' \
+        || self.listeners.all(b, b.protocol == 'Submissions' || (has(a.tls) \
+        && has(a.tls.mode) ? a.tls.mode : 'Optional') == (has(b.tls) \
+        && has(b.tls.mode) ? b.tls.mode : 'Optional')))",
+    message: "STARTTLS is the same on all listeners of a pool: write one tls.mode, or make \
+        another EdgePool",
+};
+
+pub(crate) const TLS_NEEDS_CERTIFICATE: CelRule = CelRule {
+    rule: "!has(self.listeners) || self.listeners.all(a, a.protocol != 'Submissions' \
+        && !(has(a.tls) && has(a.tls.mode) && a.tls.mode == 'Required')) \
+        || self.listeners.exists(a, has(a.tls) && (has(a.tls.issuerRef) \
+        || (has(a.tls.secretNames) && a.tls.secretNames.size() > 0)))",
+    message: "a listener that takes mail under TLS only needs a certificate: write \
+        tls.secretNames or tls.issuerRef",
+};
+
+pub(crate) const LOAD_BALANCER_FIELDS_NEED_TYPE: CelRule = CelRule {
+    rule: "self.service.type == 'LoadBalancer' || (!has(self.service.loadBalancerClass) \
+        && self.service.loadBalancerSourceRanges.size() == 0)",
+    message: "loadBalancerClass and loadBalancerSourceRanges need `type: LoadBalancer`",
+};
+
+pub(crate) const PROXY_PROTOCOL_NEEDS_NETWORKS: CelRule = CelRule {
+    rule: "!has(self.clientAddress) || self.clientAddress != 'ProxyProtocol' \
+        || (has(self.proxyProtocol) && has(self.proxyProtocol.trustedNetworks) \
+        && self.proxyProtocol.trustedNetworks.size() > 0)",
+    message: "clientAddress: ProxyProtocol needs the networks of the proxies: write \
+        proxyProtocol.trustedNetworks",
+};
+
+pub(crate) const UNIQUE_MILTER_NAMES: CelRule = CelRule {
+    rule: "self.all(a, self.exists_one(b, a.name == b.name))",
+    message: "each milter has a name of its own",
+};
+
+pub(crate) const IMPLICIT_TLS_IFF_SUBMISSIONS: CelRule = CelRule {
+    rule: "!has(self.tls) || !has(self.tls.mode) \
+        || (self.tls.mode == 'Implicit') == (self.protocol == 'Submissions')",
+    message: "TLS from the first octet (Implicit) is what Submissions means, and only it",
+};
+
+pub(crate) const CONTAINER_PORT_REQUIRED: CelRule = CelRule {
+    rule: "has(self.containerPort) || self.port >= 1024 || self.port + 2500 <= 65535",
+    message: "write containerPort",
+};
+
+pub(crate) const ADMIN_PORT_RESERVED: CelRule = CelRule {
+    rule: "self.name != 'admin' && (has(self.containerPort) ? self.containerPort : (self.port < \
+        1024 ? self.port + 2500 : self.port)) != 9090",
+    message: "the name admin and the pod's port 9090 are those of health and metrics",
+};
+
+pub(crate) const MESSAGE_SIZE_RANGE: CelRule = CelRule {
+    rule: "isQuantity(self) && quantity(self).compareTo(quantity('64Ki')) >= 0 \
+        && quantity(self).compareTo(quantity('128Mi')) <= 0",
+    message: "messageSize is a quantity from 64Ki to 128Mi",
+};
+
+// QueuePool
+
+pub(crate) const REPLICAS_COVER_REPLICATION: CelRule = CelRule {
+    rule: "self.replicas >= self.replicationFactor",
+    message: "fewer nodes than copies: replicas must be at least replicationFactor",
+};
+
+pub(crate) const REPLICATION_FACTOR_VALUES: CelRule = CelRule {
+    rule: "self in [1, 3, 5]",
+    message: "a shard has 1, 3 or 5 copies",
+};
+
+pub(crate) const SHARDS_POWER_OF_TWO: CelRule = CelRule {
+    rule: "self in [1, 2, 4, 8, 16, 32, 64, 128, 256]",
+    message: "shards is a power of two, at most 256",
+};
+
+pub(crate) const SHARDS_IMMUTABLE: CelRule = CelRule {
+    rule: "self == oldSelf",
+    message: "shards cannot be changed: a message's shard is fixed by its id",
+};
+
+pub(crate) const REPLACE_AFTER_MIN: CelRule = CelRule {
+    rule: "self == 0 || self >= 60",
+    message: "write 0 to never replace a node, else at least 60",
+};
+
+pub(crate) const STORAGE_CLASS_IMMUTABLE: CelRule = CelRule {
+    rule: "has(self.storageClassName) == has(oldSelf.storageClassName) \
+        && (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)",
+    message: "storageClassName cannot be changed: make a new pool",
+};
+
+pub(crate) const VOLUME_SIZE_MIN: CelRule = CelRule {
+    rule: "isQuantity(self) && quantity(self).compareTo(quantity('2Gi')) >= 0",
+    message: "size is a quantity of at least 2Gi",
+};
+
+// RelayCluster
+
+pub(crate) const WINDOW_START_FORMAT: CelRule = CelRule {
+    rule: "self.matches('^([01]?[0-9]|2[0-3]):[0-5][0-9]$')",
+    message: "start is a time of day from 00:00 to 23:59",
+};
+
+pub(crate) const CA_OUTLIVES_LEAVES: CelRule = CelRule {
+    rule: "self.caDays >= 4 * self.leafDays",
+    message: "the CA must live at least four times as long as leaves: raise caDays or lower \
+        leafDays",
+};
+
+pub(crate) const SELECTOR_IFF_FROM_SELECTOR: CelRule = CelRule {
+    rule: "(self.from == 'Selector') == has(self.selector)",
+    message: "selector is written exactly with `from: Selector`",
+};
+
+pub(crate) const RETRY_MAX_AT_LEAST_FIRST: CelRule = CelRule {
+    rule: "self.maxSeconds >= self.firstSeconds",
+    message: "maxSeconds must be at least firstSeconds",
+};
+
+pub(crate) const DELAY_NOTICE_BEFORE_GIVE_UP: CelRule = CelRule {
+    rule: "self.delayNoticeAfterHours <= self.giveUpAfterHours",
+    message: "delayNoticeAfterHours must be at most giveUpAfterHours; 0 sends no notice",
+};
+
+pub(crate) const FINAL_ACTION_NEEDS_PATTERN: CelRule = CelRule {
+    rule: "(self.action != 'Return' && self.action != 'Suppress') || (has(self.codes) \
+        && self.codes.size() > 0) || (has(self.enhanced) && self.enhanced.size() > 0) \
+        || (has(self.text) && self.text.size() > 0)",
+    message: "Return and Suppress need codes, enhanced or text: without them all deferred mail \
+        would be returned",
+};
+
+pub(crate) const PAUSE_NEEDS_PAUSING_ACTION: CelRule = CelRule {
+    rule: "!has(self.pauseSeconds) || self.action == 'SlowDown' || self.action == 'PauseProvider' \
+        || self.action == 'PauseSender'",
+    message: "pauseSeconds is for SlowDown, PauseProvider and PauseSender",
+};
+
+// RelayDomain
+
+pub(crate) const INBOUND_OR_OUTBOUND: CelRule = CelRule {
+    rule: "has(self.inbound) || has(self.outbound)",
+    message: "neither inbound nor outbound: write `inbound: {}` to accept mail to the domain, \
+        `outbound` to accept mail from it",
+};
+
+pub(crate) const EVERY_DOMAIN_OUTBOUND_ONLY: CelRule = CelRule {
+    rule: "self.domain != '*' || !has(self.inbound)",
+    message: "`*` is for outbound only: who takes mail to every domain is an open relay; name \
+        your domains",
+};
+
+pub(crate) const EVERY_DOMAIN_UNSIGNED: CelRule = CelRule {
+    rule: "self.domain != '*' || !has(self.outbound) || self.outbound.dkim.mode != 'Imported'",
+    message: "no key signs for every domain; give keys to RelayDomains of the domains that have \
+        them",
+};
+
+pub(crate) const DOMAIN_IMMUTABLE: CelRule = CelRule {
+    rule: "self == oldSelf",
+    message: "domain cannot be changed: make a new RelayDomain",
+};
+
+pub(crate) const LIST_IFF_LIST_MODE: CelRule = CelRule {
+    rule: "(self.mode == 'List') == (self.list.size() > 0)",
+    message: "a list is written exactly with `mode: List`",
+};
+
+pub(crate) const HOST_OR_SERVICE: CelRule = CelRule {
+    rule: "has(self.host) != has(self.serviceRef)",
+    message: "write either host or serviceRef",
+};
+
+pub(crate) const LMTP_NEEDS_PORT: CelRule = CelRule {
+    rule: "self.protocol != 'LMTP' || self.port != 25",
+    message: "write the port on which the server speaks LMTP, like `port: 24`",
+};
+
+pub(crate) const TARGET_CA_NEEDS_TLS: CelRule = CelRule {
+    rule: "!has(self.caSecretName) || self.tls == 'Required'",
+    message: "caSecretName needs `tls: Required`",
+};
+
+pub(crate) const NO_TENANT_WORKLOAD_IDENTITY: CelRule = CelRule {
+    rule: "self.all(h, !has(h.auth) || !has(h.auth.oauth) || !has(h.auth.oauth.credential) \
+        || h.auth.oauth.credential != 'WorkloadIdentity')",
+    message: "WorkloadIdentity is allowed only in a DeliveryPool",
+};
+
+pub(crate) const KEYS_IFF_IMPORTED: CelRule = CelRule {
+    rule: "(self.mode == 'Imported') == (self.keys.size() > 0)",
+    message: "keys are written exactly with `mode: Imported`",
+};
+
+pub(crate) const ROTATE_AFTER_MIN: CelRule = CelRule {
+    rule: "self == 0 || self >= 7",
+    message: "write 0 to never rotate, else at least 7",
+};
+
+// Smart hosts
+
+pub(crate) const LOGIN_NEEDS_VERIFIED_TLS: CelRule = CelRule {
+    rule: "!has(self.auth) || !has(self.tls) || self.tls == 'Required' || self.tls == 'Implicit'",
+    message: "a login is sent only to a server whose certificate was verified: write `tls: \
+        Required` or `tls: Implicit`",
+};
+
+pub(crate) const SMART_HOST_CA_NEEDS_TLS: CelRule = CelRule {
+    rule: "!has(self.caSecretName) || (has(self.tls) ? self.tls == 'Required' \
+        || self.tls == 'Implicit' : has(self.auth))",
+    message: "caSecretName needs `tls: Required` or `tls: Implicit`",
+};
+
+pub(crate) const SECRET_OR_CLIENT_CERTIFICATE: CelRule = CelRule {
+    rule: "has(self.oauth) && has(self.oauth.credential) \
+        && self.oauth.credential == 'WorkloadIdentity' \
+        || has(self.secretName) != has(self.clientCertificate)",
+    message: "write either secretName or clientCertificate",
+};
+
+pub(crate) const CLIENT_CERTIFICATE_EXCLUDES_LOGIN: CelRule = CelRule {
+    rule: "!has(self.clientCertificate) || !has(self.username) && !has(self.oauth)",
+    message: "username and oauth are for a login with secretName",
+};
+
+pub(crate) const WORKLOAD_IDENTITY_FIELDS: CelRule = CelRule {
+    rule: "!has(self.oauth) || !has(self.oauth.credential) \
+        || self.oauth.credential != 'WorkloadIdentity' || has(self.username) \
+        && !has(self.secretName)",
+    message: "WorkloadIdentity needs username, and no secretName",
+};
+
+pub(crate) const MECHANISM_MATCHES_CREDENTIAL: CelRule = CelRule {
+    rule: "!has(self.mechanism) || !has(self.clientCertificate) \
+        && has(self.oauth) == (self.mechanism == 'XOAUTH2' || self.mechanism == 'OAUTHBEARER')",
+    message: "XOAUTH2 and OAUTHBEARER need oauth, and the other mechanisms need a password",
+};
+
+// SubmissionAccount
+
+pub(crate) const ONE_CREDENTIAL_SOURCE: CelRule = CelRule {
+    rule: "[has(self.secretName), has(self.serviceAccountName), has(self.verifiers) \
+        && self.verifiers.size() > 0].exists_one(one, one)",
+    message: "write one of secretName (the Secret with the password), serviceAccountName and \
+        verifiers",
+};
+
+pub(crate) const SENDERS_REQUIRED: CelRule = CelRule {
+    rule: "has(self.senders) && self.senders.size() > 0",
+    message: "senders is needed: name the domains or addresses that the account sends from",
+};
+
+pub(crate) const VERIFIER_FORMAT: CelRule = CelRule {
+    rule: "self.all(v, v.startsWith('SCRAM-SHA-256$'))",
+    message: "a verifier begins with SCRAM-SHA-256$, as `postroad account` makes it; it is not \
+        the password",
+};
