@@ -410,11 +410,7 @@ proptest! {
             }
             for key in &mut keys {
                 let published = now >= key.created.as_second() + chance.delay;
-                key.record = match published {
-                    _ if roll(chance.silent) => RecordStatus::Unknown,
-                    true => RecordStatus::Present,
-                    false => RecordStatus::Absent,
-                };
+                key.record = if roll(chance.silent) { RecordStatus::Unknown } else if published { RecordStatus::Present } else { RecordStatus::Absent };
                 key.acknowledged = !roll(chance.slow);
             }
             let before = keys.clone();

@@ -263,10 +263,12 @@ async fn plan_and_execute(
     let queue = seen.observed.queue.as_ref();
     let lost = queue.map(|queue| plan::lost(&desired, &seen.observed, queue));
     // Persist the queue id before creating the first claim, so that it is never generated twice.
-    let step = match noted.as_ref() == Some(&cluster_id) {
-        true if held.is_some() => plan::plan_draining(&seen.observed),
-        true => plan::plan(&desired, &seen.observed),
-        false => Step::Wait("the id of the queue is written down".into()),
+    let step = if noted.as_ref() != Some(&cluster_id) {
+        Step::Wait("the id of the queue is written down".into())
+    } else if held.is_some() {
+        plan::plan_draining(&seen.observed)
+    } else {
+        plan::plan(&desired, &seen.observed)
     };
     let mut results = StepResults::default();
     let outcome = apply_and_execute(context, &parts, &seen, ca, &admin, &step, &mut results).await;

@@ -396,12 +396,12 @@ fn rolling_restart(desired: &Desired, observed: &Observed, queue: &Queue) -> Opt
     }
     let member = queue.members.get(node).copied().unwrap_or_default();
     let alone = queue.members.len() < 2;
-    Some(match member.leads > 0 && !alone {
-        true if member.avoids_leadership => {
-            Step::Wait(format!("others take over what node {node} leads"))
-        }
-        true => Step::MoveLeaders { node: *node },
-        false => Step::DeletePod { node: *node },
+    Some(if member.leads == 0 || alone {
+        Step::DeletePod { node: *node }
+    } else if member.avoids_leadership {
+        Step::Wait(format!("others take over what node {node} leads"))
+    } else {
+        Step::MoveLeaders { node: *node }
     })
 }
 
