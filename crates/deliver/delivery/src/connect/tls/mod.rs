@@ -34,7 +34,8 @@ mod error;
 mod own;
 mod trust;
 
-use error::{HandshakeFailure, TlsError};
+use error::HandshakeFailure;
+pub(crate) use error::TlsError;
 pub(crate) use own::{ClientCertificate, ClientCertificateError};
 pub(crate) use trust::{Trust, TrustChange};
 
