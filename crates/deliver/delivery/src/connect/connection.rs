@@ -104,6 +104,15 @@ pub(crate) enum OpenError {
     Tls(String),
 }
 
+/// Why STARTTLS did not secure a connection.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StartTlsError {
+    #[error("TLS within TLS")]
+    Nested,
+    #[error(transparent)]
+    Tls(#[from] crate::connect::tls::TlsError),
+}
+
 impl Connection {
     /// Connects to a host, including the handshake for implicit TLS.
     ///
@@ -200,19 +209,15 @@ impl Connection {
 
     /// Performs the TLS handshake after [`Event::StartTls`]. Unread plaintext is discarded
     /// (RFC 3207 section 4.2).
-    ///
-    /// # Errors
-    /// A description of the handshake failure.
-    pub(crate) async fn start_tls(mut self, tls: &NextHopTls) -> Result<Connection, String> {
+    pub(crate) async fn start_tls(mut self, tls: &NextHopTls) -> Result<Connection, StartTlsError> {
         self.flush().await;
         self.read.clear();
         let Either::Left(socket) = self.socket else {
-            return Err("TLS within TLS".into());
+            return Err(StartTlsError::Nested);
         };
         let own = self.login.as_ref();
         let own = own.and_then(|login| login.certificate.as_ref());
-        let secured = tls.handshake(&self.hop, own, socket).await;
-        let (socket, facts): TlsConnection = secured.map_err(|error| error.to_string())?;
+        let (socket, facts): TlsConnection = tls.handshake(&self.hop, own, socket).await?;
         self.socket = Either::Right(socket);
         self.tls = facts;
         self.session.answer(Answer::Secured, now());

@@ -119,7 +119,12 @@ impl Worker {
         loop {
             match connection.next(std::future::pending()).await {
                 Event::Ask(Question::Next) => return Ok(connection),
-                Event::StartTls => connection = connection.start_tls(tls).await.map_err(failed)?,
+                Event::StartTls => {
+                    connection = connection
+                        .start_tls(tls)
+                        .await
+                        .map_err(|error| failed(error.to_string()))?
+                }
                 Event::Broken(failure) => {
                     tracing::debug!(hop = %hop.address, text = failure.text, stage = ?failure.stage, "no SMTP session");
                     if let Some(banner) = connection.unexpected_line() {
