@@ -1,6 +1,10 @@
-//! Stores the cluster's CA and its nodes' certificates in Secrets. \n`internal_ca` creates and
+//! Stores the cluster's CA and its nodes' certificates in Secrets.
+//!
+//! `internal_ca` creates and
 //! rotates the CA. A node's certificate is renewed after two thirds of its lifetime, or when the
-//! signing CA changes. Nodes load the new files without a restart. \n`deletionPolicy` determines
+//! signing CA changes. Nodes load the new files without a restart.
+//!
+//! `deletionPolicy` determines
 //! which Secrets are deleted with their owner ([`sync_owner`]).
 
 use std::time::{Duration, SystemTime};

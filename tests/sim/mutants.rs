@@ -1,6 +1,8 @@
 //! Mutation testing for the simulator. Injects each bug in turn, runs its scenario or seeds until
 //! it is detected, and prints a table. Run with `cargo run -p sim --features planted-bugs --bin
-//! mutants`. \n`SEEDS=n` sets the number of seeds to try, `BUG=name` selects one bug, and
+//! mutants`.
+//!
+//! `SEEDS=n` sets the number of seeds to try, `BUG=name` selects one bug, and
 //! `PROFILE=name` searches for all bugs in that profile.
 
 use std::process::ExitCode;

@@ -90,6 +90,7 @@ const PARTS: &[(&str, &[&str])] = &[
     ("history_service", &["queue_node::history_service"]),
     ("proto", &["rpc"]),
     ("delivery", &["lease", "net::http"]),
+    ("verify", &["auth"]),
     ("tls_client", &["net::tls"]),
     ("spool", &["leader", "queue_node", "replica", "wal"]),
 ];

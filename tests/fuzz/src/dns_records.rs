@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use auth::{FIELD_BYTES_MAX, Outcome, Results, Verifier};
 use dns::{Answer, Resolver, Scripted};
 use message::Mailbox;
-use verify::{FIELD_BYTES_MAX, Outcome, Results, Verifier};
 
 use crate::packet_bytes;
 
@@ -17,7 +17,7 @@ const QUERIES_MAX: usize = 300;
 pub fn spf(input: &[u8]) -> bool {
     let (own, other) = split_line(input);
     let results = verify(&[("shop.example", own), ("other.example", other)], MESSAGE);
-    assert!(results.spf().lookups <= verify::spf::LOOKUPS_MAX + 1);
+    assert!(results.spf().lookups <= auth::spf::LOOKUPS_MAX + 1);
     results.spf().outcome == Outcome::Pass
 }
 
@@ -25,22 +25,22 @@ pub fn spf(input: &[u8]) -> bool {
 /// message.
 pub fn dkim(input: &[u8]) -> bool {
     let (record, message) = split_line(input);
-    if let Ok(key) = verify::dkim::Key::parse(record) {
+    if let Ok(key) = auth::dkim::Key::parse(record) {
         assert!(key.data.len() <= record.len());
     }
     let results = verify(&[("s._domainkey.shop.example", record)], message);
-    assert!(results.dkim.len() <= verify::dkim::SIGNATURES_MAX + 1);
+    assert!(results.dkim.len() <= auth::dkim::SIGNATURES_MAX + 1);
     results.dkim_outcome() == Outcome::Pass
 }
 
 /// Fuzzes DMARC. The input is one line with the record of `shop.example`, then a message.
 pub fn dmarc(input: &[u8]) -> bool {
     let (record, message) = split_line(input);
-    if let Ok(parsed) = verify::dmarc::Record::parse(record) {
+    if let Ok(parsed) = auth::dmarc::Record::parse(record) {
         assert!(parsed.percent <= 100 && parsed.rua.concat().len() <= 3 * record.len());
     }
     let results = verify(&[("_dmarc.shop.example", record)], message);
-    assert!(results.dmarc.len() <= verify::dmarc::AUTHOR_DOMAINS_MAX + 1);
+    assert!(results.dmarc.len() <= auth::dmarc::AUTHOR_DOMAINS_MAX + 1);
     results.dmarc().policy.is_some()
 }
 

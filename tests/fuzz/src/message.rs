@@ -59,7 +59,7 @@ pub fn header(input: &[u8]) -> bool {
     if let Ok(authors) = Authors::from_header(input) {
         assert!((1..=AUTHORS_MAX).contains(&authors.all().count()));
     }
-    verify::claims_authserv_id(input, "mx.example");
+    auth::claims_authserv_id(input, "mx.example");
 
     let mut submitted = SubmittedHeader::new(DefaultFields {
         from: Some("ann@shop.example".into()),

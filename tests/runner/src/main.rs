@@ -1,4 +1,6 @@
-//! Runs the tests of all test executables in parallel. `tests/run` builds and calls it. \n`cargo
+//! Runs the tests of all test executables in parallel. `tests/run` builds and calls it.
+//!
+//! `cargo
 //! test` runs one executable at a time with one test per core, although most process tests only
 //! wait. This runner starts tests until their CPU shares fill the machine. cargo-nextest could do
 //! that too, but compiling it takes longer than it saves, and it cannot count a test that skips

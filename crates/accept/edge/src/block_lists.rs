@@ -3,12 +3,12 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use auth::blocklist::{BlockList, Listing};
 use dns::Resolver;
 use futures::future::join_all;
 use message::Reply;
 use policy::Refusal;
 use resource::{BlockListAction, BlockListSettings};
-use verify::blocklist::{BlockList, Listing};
 
 use crate::outages::Outages;
 

@@ -49,7 +49,7 @@ pub(crate) fn without_forged(block: &[u8], id: &str) -> Option<(Vec<u8>, u64)> {
     let (mut kept, mut removed) = (Vec::new(), 0);
     let (mut at, mut copied) = (0, 0);
     for field in fields(block) {
-        if field.is(RESULTS) && verify::claims_authserv_id(field.value, id) {
+        if field.is(RESULTS) && auth::claims_authserv_id(field.value, id) {
             kept.extend_from_slice(&block[copied..at]);
             copied = at + field.whole.len();
             removed += 1;

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use auth::Verification;
 use message::Reply;
 use message::header::HeaderSummary;
-use verify::Verification;
 
 use crate::append::IncomingMessage;
 use crate::forged;

@@ -21,13 +21,13 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use auth::Verifier;
 use parking_lot::Mutex;
 use resource::Catalog;
 use rpc::client::QueueClient;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use verify::Verifier;
 
 mod append;
 pub mod append_core;

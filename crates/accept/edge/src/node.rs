@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use auth::Verifier;
 use message::{AddressDetail, Domain, Host, Mailbox, RelayMark};
 use parking_lot::Mutex;
 use policy::{HourlyLimits, LoginOffer};
@@ -11,7 +12,6 @@ use sasl::Mechanism;
 use smtp::server::{AuthOffer, StartTls};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use verify::Verifier;
 
 use crate::append::Appender;
 use crate::block_lists::BlockLists;

@@ -6,6 +6,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use auth::Verification;
 use bytes::BytesMut;
 use message::ReversePath;
 use policy::{Admission, Quota, VerificationModes};
@@ -16,7 +17,6 @@ use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep_until, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
-use verify::Verification;
 
 use crate::append::IncomingMessage;
 use crate::append_request::RecipientBudget;

@@ -1,5 +1,6 @@
 //! Delivery pacing: mailbox provider limits, tenant shares and reply rules.
-//! \n`pacing/providers.yaml` has the built-in providers and rules. A RelayCluster's document holds
+//!
+//! `pacing/providers.yaml` has the built-in providers and rules. A RelayCluster's document holds
 //! only overrides, which each node applies to its own built-in data.
 
 use std::collections::BTreeMap;

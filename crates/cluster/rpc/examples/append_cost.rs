@@ -1,5 +1,7 @@
 //! Measures the CPU cost of an append at both ends, over mutual TLS on loopback, in one process
-//! with two workers. \n`cargo run --release -p proto --example append_cost [messages] [in flight]
+//! with two workers.
+//!
+//! `cargo run --release -p rpc --example append_cost [messages] [in flight]
 //! [body bytes]`
 
 #[allow(dead_code, reason = "the tests of the client say more")]

@@ -20,7 +20,8 @@ const READ_BYTES: usize = 16 * 1024;
 
 /// Replays the SMTP session to each milter in turn; each sees the changes of the earlier ones. A
 /// rejection or discard ends the chain, but a hold does not. Takes at most [`CHAIN_TIME_MAX`].
-/// \n`content` must use CRLF and omit this relay's `Received` field, which filters do not expect.
+///
+/// `content` must use CRLF and omit this relay's `Received` field, which filters do not expect.
 /// `bytes_max` limits the size of a replacement body.
 pub async fn filter(
     chain: &[Milter],

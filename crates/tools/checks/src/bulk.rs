@@ -1,6 +1,6 @@
 //! The bulk-sender rules of Gmail, Yahoo and Microsoft, as far as a message shows them.
 
-use verify::dkim::Inspection;
+use auth::dkim::Inspection;
 
 use crate::dkim::covers;
 use crate::finding::{Check, Finding};

@@ -1,8 +1,8 @@
 //! DKIM signatures: what they cover, whether they align with From, and whether they verify.
 
+use auth::dkim::{Inspection, SIGNATURES_MAX};
+use auth::{Outcome, Verifier, shared_labels};
 use dns::Resolver;
-use verify::dkim::{Inspection, SIGNATURES_MAX};
-use verify::{Outcome, Verifier, shared_labels};
 
 use crate::finding::{Check, Finding};
 use crate::message::{Message, normalize};

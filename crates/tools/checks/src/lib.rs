@@ -24,7 +24,7 @@ pub fn examine(message: &[u8]) -> Vec<Finding> {
         Ok(message) => message,
         Err(finding) => return vec![finding],
     };
-    let signatures = verify::dkim::inspect(message.header, message.body);
+    let signatures = auth::dkim::inspect(message.header, message.body);
     let parts = ::message::mime::Parts::parse(&bytes);
 
     let mut findings = header::syntax(&message, &bytes);

@@ -1,10 +1,10 @@
 //! DKIM checks (RFC 6376 section 3.6): each selector must have one valid record that matches our
 //! key.
 
+use auth::dkim::{Key, KeyType};
 use dns::Resolver;
 use futures::future::join_all;
 use resource::dkim::{PublicKey, record_name};
-use verify::dkim::{Key, KeyType};
 
 use crate::finding::FindingBuilder;
 use crate::{Check, Finding, Record, Selector, Subject, Verdict};

@@ -5,9 +5,9 @@
 
 use std::collections::HashSet;
 
+use auth::dmarc::{self, Alignment, AlignmentChecker, Discovery, LookupError, Policy};
 use dns::Resolver;
 use futures::future::join_all;
-use verify::dmarc::{self, Alignment, AlignmentChecker, Discovery, LookupError, Policy};
 
 use crate::finding::FindingBuilder;
 use crate::{Check, Finding, Record, Subject, Verdict};

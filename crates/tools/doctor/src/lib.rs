@@ -1,7 +1,7 @@
 //! The checks behind `postroad doctor`. They inspect the DNS records of a domain and its source
 //! addresses, and propose records that fix any problems.
 //!
-//! Records are evaluated by the same code that verifies other domains (`verify`, `tls-policy`). A
+//! Records are evaluated by the same code that verifies other domains (`auth`, `tls-policy`). A
 //! failed lookup yields [`Verdict::Unknown`] and proposes no change.
 //!
 //! The main types are [`Subject`], [`Doctor`] and [`Finding`].

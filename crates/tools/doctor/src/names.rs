@@ -3,10 +3,10 @@
 
 use std::net::IpAddr;
 
+use auth::{Outcome, iprev};
 use dns::Resolver;
 use futures::future::{join, join_all};
 use resource::HostnameCandidates;
-use verify::{Outcome, iprev};
 
 use crate::finding::FindingBuilder;
 use crate::{Check, Finding, Record, Subject, Verdict, comma_separated, records};

@@ -3,10 +3,10 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use auth::Outcome;
+use auth::spf::{self, SpfError, SpfResult};
 use dns::{Resolver, Scripted};
 use futures::future::{join, join_all};
-use verify::Outcome;
-use verify::spf::{self, SpfError, SpfResult};
 
 use crate::finding::FindingBuilder;
 use crate::names::SourceAddresses;

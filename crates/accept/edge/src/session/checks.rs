@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use auth::dmarc::Policy;
+use auth::{Outcome, Results};
 use message::author::{AuthorError, Authors};
 use message::{Envelope, Mailbox, Reply, ReversePath, Ulid};
 use policy::{Disposition, Verdict, VerificationModes};
 use resource::Catalog;
 use smtp::server::Commit;
-use verify::dmarc::Policy;
-use verify::{Outcome, Results};
 
 use super::{SessionDriver, Transaction};
 use crate::append::IncomingMessage;

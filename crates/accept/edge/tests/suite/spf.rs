@@ -89,7 +89,7 @@ async fn public_spf_suite_results_appear_in_header() {
 
 #[tokio::test]
 async fn local_spf_case_results_appear_in_header() {
-    let suite = include_str!("../../../../mail/verify/tests/suite/spf-cases.yaml");
+    let suite = include_str!("../../../../mail/auth/tests/suite/spf-cases.yaml");
     check_suite(suite, 12, 0).await;
 }
 

@@ -258,7 +258,7 @@ impl AdminClient {
             // A message lives in one shard.
             Some(message) => {
                 let shard = self.client.ready(REQUEST_DEADLINE).await?.shard_of(message);
-                shard..shard + 1
+                shard..shard.saturating_add(1)
             }
             None => 0..self.shards().await?,
         };

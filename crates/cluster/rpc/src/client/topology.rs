@@ -69,7 +69,7 @@ impl TopologyView {
 
     /// The client address of the shard's leader, when one is known.
     pub fn known_leader(&self, shard: u32) -> Option<&str> {
-        self.leader_of_group(shard + 1)
+        self.leader_of_group(shard.saturating_add(1))
     }
 
     /// The client address of a group's leader; group 0 is control.

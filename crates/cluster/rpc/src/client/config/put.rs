@@ -62,7 +62,9 @@ pub enum PutError {
 }
 
 impl ConfigClient {
-    /// Writes a change and returns the revision at which it is complete. \n`expected` is the
+    /// Writes a change and returns the revision at which it is complete.
+    ///
+    /// `expected` is the
     /// revision of the writer's last Put as known to the caller (0 for none); `None` uses the
     /// current one. A change larger than [`PUT_OCTETS_MAX`] or [`PUT_DOCUMENTS_MAX`] is split into
     /// several Puts. If one is rejected, the earlier ones stay applied and the same change can be

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use verify::dkim::sign::SigningKey;
+use auth::dkim::sign::SigningKey;
 
 /// Maximum keys per domain: four named by a RelayDomain, or generated keys for both algorithms,
 /// doubled during rotation.

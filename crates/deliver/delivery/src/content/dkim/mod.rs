@@ -1,5 +1,5 @@
 //! Decides whether a message gets DKIM signatures (RFC 6376) at delivery, and with which keys.
-//! [`verify::dkim::sign`] computes them.
+//! [`auth::dkim::sign`] computes them.
 //!
 //! Content that some next hops cannot accept is converted before signing (`form.rs`), and the
 //! signature covers the header as `header_edit` changes it for a smart host. No other byte changes
@@ -20,6 +20,8 @@ mod unsigned;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
+use auth::dkim::sign::SignedFields;
+pub use auth::dkim::sign::{Algorithm, SigningKey};
 use lease::sharing::{RewrittenFields, SignatureScope};
 use message::{Mailbox, Ulid};
 use parking_lot::{Mutex, MutexGuard};
@@ -27,8 +29,6 @@ use proto::v1;
 use resource::{AcceptanceInfo, Catalog};
 use rpc::QueueClient;
 use tokio::sync::watch;
-use verify::dkim::sign::SignedFields;
-pub use verify::dkim::sign::{Algorithm, SigningKey};
 
 pub use self::keys::{MissingKey, SigningKeys};
 use crate::attempt::DeliveryItem;

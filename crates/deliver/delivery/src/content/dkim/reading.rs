@@ -1,10 +1,10 @@
 //! Reads a message for signing: first the header, which determines the signing domain, then the
 //! body.
 
+use auth::dkim::sign::{BodyHash, BodyHasher};
 use bytes::Bytes;
 use message::mime::{ContentScan, NextHopSupport};
 use rpc::QueueClient;
-use verify::dkim::sign::{BodyHash, BodyHasher};
 
 use super::header::{Header, HeaderScanner};
 use crate::attempt::DeliveryItem;

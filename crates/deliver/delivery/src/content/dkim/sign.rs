@@ -1,7 +1,7 @@
 //! Signs a message with each of a domain's keys.
 
+use auth::dkim::sign::{BodyHash, SignedFields, SigningKey};
 use bytes::Bytes;
-use verify::dkim::sign::{BodyHash, SignedFields, SigningKey};
 
 use super::SigningResult;
 

@@ -66,7 +66,7 @@ fn signature_has_domain_selector_and_signed_fields() {
     let message = b"From: a@shop.example\r\nSubject: x\r\n\r\nbody\r\n";
     let mut scan = HeaderScanner::default();
     let (header, body) = scan.push(Bytes::from_static(message)).unwrap().unwrap();
-    let mut hash = verify::dkim::sign::BodyHasher::default();
+    let mut hash = auth::dkim::sign::BodyHasher::default();
     hash.update(&body);
     let keys = [key("r", &PKCS_RSA_SHA256), key("e", &PKCS_ED25519)];
     let domain = header.author_domain().unwrap();

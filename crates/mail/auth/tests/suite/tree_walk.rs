@@ -7,6 +7,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use auth::Outcome::{self, Fail, Pass, TempError};
+use auth::dmarc::{self, Discovery, Policy};
 use dns::Resolver;
 use mail_auth::common::parse::TxtRecordParser;
 use mail_auth::dmarc::verify::DmarcParameters;
@@ -17,8 +19,6 @@ use mail_auth::{
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use verify::Outcome::{self, Fail, Pass, TempError};
-use verify::dmarc::{self, Discovery, Policy};
 
 use crate::support::{Fixture, OWN};
 

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
+use auth::{Outcome, Results, Verification, Verifier};
 use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
 use aws_lc_rs::rsa::{KeyPair, KeySize};
 use base64::Engine;
@@ -13,7 +14,6 @@ use mail_auth::common::headers::HeaderWriter;
 use mail_auth::dkim::{Canonicalization, DkimSigner};
 use message::Mailbox;
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
-use verify::{Outcome, Results, Verification, Verifier};
 
 /// The authorized address of `shop.example`, and an unrelated one.
 pub const OWN: &str = "192.0.2.1";

@@ -1,8 +1,8 @@
 //! Tests for SPF and reverse DNS.
 
+use auth::spf::{self, SpfError};
+use auth::{Outcome, iprev};
 use dns::{AddressAnswer, Answer, Resolver, Scripted};
-use verify::spf::{self, SpfError};
-use verify::{Outcome, iprev};
 
 use crate::support::{OTHER, OWN, ip};
 use test_support::spf_cases::scenarios;

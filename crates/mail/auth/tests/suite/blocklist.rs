@@ -2,8 +2,8 @@
 
 use std::net::Ipv4Addr;
 
+use auth::blocklist::{BlockList, Listing};
 use dns::{Resolver, Scripted, reversed};
-use verify::blocklist::{BlockList, Listing};
 
 use crate::support::{OWN, ip};
 

@@ -1,6 +1,6 @@
 //! Tests for writing `Authentication-Results` and detecting forged ones.
 
-use verify::{FIELD_BYTES_MAX, Results, claims_authserv_id};
+use auth::{FIELD_BYTES_MAX, Results, claims_authserv_id};
 
 use crate::support::{Fixture, MESSAGE, OWN, SHOP, feed, ip};
 
@@ -28,7 +28,7 @@ pub fn assert_well_formed(results: &Results) {
             "{field}"
         );
     }
-    let arc = usize::from(results.arc != verify::arc::ArcResult::None);
+    let arc = usize::from(results.arc != auth::arc::ArcResult::None);
     let (spf, dkim) = (
         1 + results.mail_from.iter().count(),
         results.dkim.len().max(1),

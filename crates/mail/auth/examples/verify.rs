@@ -10,9 +10,9 @@ use std::error::Error;
 use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs};
 
+use auth::Verifier;
 use dns::{Resolver, Scripted};
 use message::Mailbox;
-use verify::Verifier;
 
 /// Size of each body chunk in bytes, as if read from a socket.
 const PIECE_BYTES: usize = 16 * 1024;

@@ -1,5 +1,7 @@
 //! ARC validation of chains that are sealed in the test.
 
+use auth::Outcome;
+use auth::arc::{ArcFailure, ArcResult, LOOKUPS_MAX};
 use dns::Answer;
 use mail_auth::arc::{ArcSealer, Set};
 use mail_auth::common::crypto::{Sha256, SigningKey};
@@ -8,8 +10,6 @@ use mail_auth::dkim::Canonicalization::{self, Relaxed, Simple};
 use mail_auth::{ArcOutput, AuthenticatedMessage, AuthenticationResults, DkimResult};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use verify::Outcome;
-use verify::arc::{ArcFailure, ArcResult, LOOKUPS_MAX};
 
 use crate::bounds::damaged;
 use crate::field::assert_well_formed;

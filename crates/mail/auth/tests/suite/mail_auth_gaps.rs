@@ -1,6 +1,8 @@
 //! Shows where `mail-auth` falls short for DKIM and ARC, which is why this crate has its own code.
 //! A test here fails when the library catches up; then use the library and delete that code.
 
+use auth::dkim::sign::SignedFields;
+use auth::dkim::{Key, KeyRecordError, SignatureError, TagListError, inspect};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mail_auth::common::crypto::{Algorithm, HashContext, HashImpl, Sha256};
@@ -9,8 +11,6 @@ use mail_auth::common::verify::DomainKey;
 use mail_auth::dkim::Canonicalization::Relaxed;
 use mail_auth::dkim::Signature;
 use mail_auth::dkim::canonicalize::BodyHasher;
-use verify::dkim::sign::SignedFields;
-use verify::dkim::{Key, KeyRecordError, SignatureError, TagListError, inspect};
 
 use crate::sign::{relaxed, sha256};
 use crate::support::{ed25519_record, rsa_record};

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use auth::Outcome::{self, Fail, Pass, PermError, TempError};
+use auth::dmarc::{Policy, Record};
+use auth::{Results, Verifier};
 use dns::Resolver;
 use message::Mailbox;
-use verify::Outcome::{self, Fail, Pass, PermError, TempError};
-use verify::dmarc::{Policy, Record};
-use verify::{Results, Verifier};
 
 use crate::support::{Fixture, MESSAGE, OTHER, OWN, SHOP, Signing, feed, ip};
 

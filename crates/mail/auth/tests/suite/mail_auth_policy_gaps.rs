@@ -5,6 +5,8 @@
 
 use std::net::Ipv4Addr;
 
+use auth::dmarc::{Policy, Record};
+use auth::{Outcome, Verifier};
 use dns::Resolver;
 use mail_auth::common::parse::TxtRecordParser;
 use mail_auth::dmarc::verify::DmarcParameters;
@@ -15,8 +17,6 @@ use mail_auth::spf::verify::SpfParameters;
 use mail_auth::{AuthenticatedMessage, DmarcResult, MessageAuthenticator, SpfOutput, SpfResult};
 use message::Mailbox;
 use test_support::fake_dns::{FakeNameServer, code, records};
-use verify::dmarc::{Policy, Record};
-use verify::{Outcome, Verifier};
 
 use crate::support::{OWN, feed, ip};
 
@@ -57,7 +57,7 @@ impl Comparison {
 
     /// Returns our SPF result and the library's.
     async fn spf(&self, sender: &str) -> (Outcome, SpfResult) {
-        let ours = verify::spf::check(&self.resolver, ip(OWN), HELO, sender).await;
+        let ours = auth::spf::check(&self.resolver, ip(OWN), HELO, sender).await;
         let parameters = SpfParameters::verify_mail_from(ip(OWN), HELO, HELO, sender);
         (
             ours.outcome,

@@ -1,13 +1,13 @@
 //! DKIM tests with the RFC examples, and with independently signed mail as modified by lists and
 //! forwarders.
 
+use auth::Outcome::{self, Fail, Neutral, Pass, PermError, Policy, TempError};
+use auth::dkim::{Key, KeyRecordError, KeyType};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mail_auth::dkim::Canonicalization::{Relaxed, Simple};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use verify::Outcome::{self, Fail, Neutral, Pass, PermError, Policy, TempError};
-use verify::dkim::{Key, KeyRecordError, KeyType};
 
 use crate::support::{
     Fixture, MESSAGE, OWN, SHOP, Signing, ed25519_record, feed, ip, outcomes, rsa_record,

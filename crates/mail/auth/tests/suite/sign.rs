@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use auth::Outcome::{Fail, Pass};
+use auth::dkim::sign::{BodyHasher, SignedFields, SigningKey, TooManyInstances};
 use aws_lc_rs::digest::{SHA256, digest};
 use proptest::prelude::*;
-use verify::Outcome::{Fail, Pass};
-use verify::dkim::sign::{BodyHasher, SignedFields, SigningKey, TooManyInstances};
 
 use crate::support::{ED25519, Fixture, NOW, RSA, outcomes};
 

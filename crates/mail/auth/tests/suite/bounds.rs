@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use auth::Outcome;
+use auth::dkim::SIGNATURES_MAX;
 use dns::Answer;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use verify::Outcome;
-use verify::dkim::SIGNATURES_MAX;
 
 use crate::field::assert_well_formed;
 use crate::support::{Fixture, MESSAGE, OWN, SHOP, Signing, feed, ip, outcomes, rsa_record};
@@ -78,7 +78,7 @@ async fn many_fields_and_deep_nesting_are_fast() {
         let message = format!("From: a@{}\r\n\r\n", unit.repeat(250_000 / unit.len()));
         let start = Instant::now();
         assert_well_formed(&world.forwarded(&message).await);
-        assert!(!verify::claims_authserv_id(
+        assert!(!auth::claims_authserv_id(
             &message.as_bytes()[8..],
             "mx.example"
         ));
@@ -107,7 +107,7 @@ async fn the_longest_field_is_within_its_limit() {
     let sender = message::Mailbox::parse(&format!("a@{}", name(0)), false).unwrap();
     let begun = world.verifier.begin(ip(OWN), &name(1), Some(&sender));
     let results = feed(begun, message.as_bytes(), usize::MAX).await;
-    assert!(results.field("mx.example").len() > verify::FIELD_BYTES_MAX / 2);
+    assert!(results.field("mx.example").len() > auth::FIELD_BYTES_MAX / 2);
     assert_well_formed(&results);
 }
 
@@ -166,7 +166,7 @@ async fn damaged_messages_and_records_give_results() {
         ]);
         let id = damaged(" (a (b)) \"mx.example\"; none", &mut random);
         assert!(
-            !verify::claims_authserv_id(&id, "other.example")
+            !auth::claims_authserv_id(&id, "other.example")
                 || id.windows(2).any(|two| two == b"=?")
         );
     }
