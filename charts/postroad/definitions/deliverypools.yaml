@@ -43,7 +43,7 @@ spec:
               clusterRef:
                 default:
                   name: postroad
-                description: The cluster that it belongs to.
+                description: The RelayCluster that this pool belongs to.
                 properties:
                   name:
                     default: postroad
@@ -71,7 +71,7 @@ spec:
                 type: string
               drainSeconds:
                 default: 120
-                description: How long a leaving node waits for its transactions, seconds.
+                description: How long a terminating node waits for its transactions, in seconds.
                 maximum: 1800.0
                 minimum: 10.0
                 type: integer
@@ -96,8 +96,8 @@ spec:
                     type: string
                   ipFamily:
                     description: |-
-                      Addresses of next hops that mail is sent to: any, or IPv4 only. Large receivers refuse IPv6 senders whose address has no name in
-                      the DNS.
+                      IP versions used to reach next hops: any, or IPv4 only. Large receivers reject IPv6 senders
+                      without reverse DNS.
                     enum:
                     - Any
                     - IPv4
@@ -139,17 +139,17 @@ spec:
                     description: All mail that has no inbound target goes to this host instead of by MX.
                     properties:
                       auth:
-                        description: "How the relay logs in there. Absent: it does not."
+                        description: "How the relay logs in to this host. Absent: no login."
                         properties:
                           clientCertificate:
-                            description: >-
-                              The certificate by which the host knows this relay, in the place of a login. It
-                              is shown to that host only.
+                            description: |-
+                              A client certificate to authenticate with instead of a login. It is presented only to this
+                              host.
                             properties:
                               secretName:
                                 description: |-
-                                  A Secret of type kubernetes.io/tls of the same namespace. Without Kubernetes: the directory `secrets/<secretName>` beside the
-                                  resources, with files `tls.crt` and `tls.key`.
+                                  A Secret of type kubernetes.io/tls of the same namespace. Without Kubernetes: the directory
+                                  `secrets/<secretName>` beside the resources, with files `tls.crt` and `tls.key`.
                                 maxLength: 128
                                 minLength: 1
                                 pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
@@ -184,13 +184,15 @@ spec:
                                 type: string
                               scope:
                                 default: ""
-                                description: "What the token is asked for, like `https://outlook.office365.com/.default`. Absent: what the provider gives by itself."
+                                description: |-
+                                  The requested scope, like `https://outlook.office365.com/.default`. Absent: the provider's
+                                  default.
                                 maxLength: 1024
                                 type: string
                               tokenURL:
-                                description: >-
-                                  The token endpoint, `https://`. It may be at a private address only with the
-                                  RelayCluster's `access.privateTokenEndpoints`.
+                                description: |-
+                                  The token endpoint, `https://`. It may be at a private address only with the RelayCluster's
+                                  `access.privateTokenEndpoints`.
                                 maxLength: 2048
                                 pattern: ^https://[^/?#@]+([/?][^#]*)?$
                                 type: string
@@ -208,7 +210,9 @@ spec:
                             pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                             type: string
                           username:
-                            description: "Name to log in with; with `oauth` the mailbox that mail is sent as. Absent: `username` of the Secret."
+                            description: |-
+                              Name to log in with; with `oauth` the mailbox that mail is sent as. Absent: `username` of
+                              the Secret.
                             maxLength: 254
                             minLength: 1
                             type: string
@@ -240,42 +244,44 @@ spec:
                         type: string
                       limits:
                         description: >-
-                          What the host takes from this relay, from all delivery nodes together. Mail
-                          beyond a limit waits.
+                          Limits for this host across all delivery nodes. Mail over a limit waits in the
+                          queue.
                         properties:
                           connections:
                             description: |-
-                              Open connections of all nodes together; nodes take turns when there are fewer connections than nodes. 0: as many as the pool's
-                              limits allow. Absent: as `provider` has it, else 0.
+                              Open connections of all nodes together; nodes take turns when there are fewer connections
+                              than nodes. 0: as many as the pool's limits allow. Absent: as `provider` has it, else 0.
                             maximum: 10000.0
                             minimum: 0.0
                             type: integer
                           messagesPerHour:
-                            description: "Messages an hour of all nodes together, spread evenly over it. 0 or absent: any number."
+                            description: "Messages per hour across all nodes, spread evenly. 0 or absent: no limit."
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           messagesPerMinute:
-                            description: "Messages a minute of all nodes together, spread evenly over it. 0: any number. Absent: as `provider` has it, else 0."
+                            description: |-
+                              Messages per minute across all nodes, spread evenly. 0: no limit. Absent: the default of
+                              `provider`, else 0.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           messagesPerSecond:
-                            description: "Messages a second of all nodes together. 0 or absent: any number."
+                            description: "Messages per second across all nodes. 0 or absent: no limit."
                             maximum: 1000000.0
                             minimum: 0.0
                             type: integer
                           recipientsPerDay:
                             description: |-
-                              Recipients in any 24 hours. The queue counts them, so that a restart forgets none. 0: any number. Absent: as `provider` has it,
-                              else 0.
+                              Recipients in any 24 hours. The queue keeps the count, so it survives restarts. 0: no limit.
+                              Absent: the default of `provider`, else 0.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
                           recipientsPerMessage:
                             description: |-
-                              Recipients in one transaction; the others follow in further transactions. 0: any number.
-                              Absent: as `provider` has it, else 0.
+                              Recipients per transaction; the rest follow in further transactions. 0: no limit. Absent:
+                              the default of `provider`, else 0.
                             maximum: 4294967295.0
                             minimum: 0.0
                             type: integer
@@ -300,8 +306,9 @@ spec:
                         type: string
                       recipientDomains:
                         description: |-
-                          Recipient domains whose mail goes to this host, as `partner.example` or `*.partner.example`. Their mail goes to no host that does not
-                          name them. Empty: the host takes mail for all domains that no host names.
+                          Recipient domains routed to this host, as `partner.example` or `*.partner.example`. Their
+                          mail goes only to hosts that list them. Empty: the host takes all domains that no host
+                          lists.
                         items:
                           maxLength: 253
                           minLength: 1
@@ -310,9 +317,10 @@ spec:
                         type: array
                       sender:
                         description: |-
-                          The address that all mail to this host is sent from, for providers that take mail from the account's own address only: it replaces
-                          the author's in From and in the envelope, and the author moves to Reply-To. In a RelayDomain it cannot be in another
-                          namespace's domain. Absent: mail is sent as it is.
+                          Sender address for all mail to this host, for providers that accept only the account's own
+                          address. It replaces the address in From and in the envelope, and the author moves to
+                          Reply-To. In a RelayDomain it cannot be in another namespace's domain. Absent: the sender is
+                          unchanged.
                         maxLength: 318
                         minLength: 3
                         pattern: >-
@@ -320,8 +328,8 @@ spec:
                         type: string
                       tls:
                         description: |-
-                          Whether mail goes to a smart host under TLS. Absent: `Required` with `auth`, else `Opportunistic`, for without a login nothing secret
-                          travels but the mail.
+                          TLS policy for a smart host. Absent: `Required` with `auth`, to protect the credentials, else
+                          `Opportunistic`.
                         enum:
                         - Opportunistic
                         - Encrypted
@@ -338,23 +346,23 @@ spec:
                       rule: "!has(self.caSecretName) || (has(self.tls) ? self.tls == 'Required' || self.tls == 'Implicit' : has(self.auth))"
                   smartHosts:
                     description: |-
-                      The same with several hosts in order: each takes the mail that those before it do not take, because they are down or refuse
-                      us. In the place of `smartHost`.
+                      An ordered list of smart hosts, instead of `smartHost`. Mail fails over to the next host if
+                      one is down or rejects the relay.
                     items:
                       description: A relay that takes our outbound mail.
                       properties:
                         auth:
-                          description: "How the relay logs in there. Absent: it does not."
+                          description: "How the relay logs in to this host. Absent: no login."
                           properties:
                             clientCertificate:
-                              description: >-
-                                The certificate by which the host knows this relay, in the place of a login. It
-                                is shown to that host only.
+                              description: |-
+                                A client certificate to authenticate with instead of a login. It is presented only to this
+                                host.
                               properties:
                                 secretName:
                                   description: |-
-                                    A Secret of type kubernetes.io/tls of the same namespace. Without Kubernetes: the directory `secrets/<secretName>` beside the
-                                    resources, with files `tls.crt` and `tls.key`.
+                                    A Secret of type kubernetes.io/tls of the same namespace. Without Kubernetes: the directory
+                                    `secrets/<secretName>` beside the resources, with files `tls.crt` and `tls.key`.
                                   maxLength: 128
                                   minLength: 1
                                   pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
@@ -389,13 +397,15 @@ spec:
                                   type: string
                                 scope:
                                   default: ""
-                                  description: "What the token is asked for, like `https://outlook.office365.com/.default`. Absent: what the provider gives by itself."
+                                  description: |-
+                                    The requested scope, like `https://outlook.office365.com/.default`. Absent: the provider's
+                                    default.
                                   maxLength: 1024
                                   type: string
                                 tokenURL:
-                                  description: >-
-                                    The token endpoint, `https://`. It may be at a private address only with the
-                                    RelayCluster's `access.privateTokenEndpoints`.
+                                  description: |-
+                                    The token endpoint, `https://`. It may be at a private address only with the RelayCluster's
+                                    `access.privateTokenEndpoints`.
                                   maxLength: 2048
                                   pattern: ^https://[^/?#@]+([/?][^#]*)?$
                                   type: string
@@ -413,7 +423,9 @@ spec:
                               pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                               type: string
                             username:
-                              description: "Name to log in with; with `oauth` the mailbox that mail is sent as. Absent: `username` of the Secret."
+                              description: |-
+                                Name to log in with; with `oauth` the mailbox that mail is sent as. Absent: `username` of
+                                the Secret.
                               maxLength: 254
                               minLength: 1
                               type: string
@@ -445,42 +457,44 @@ spec:
                           type: string
                         limits:
                           description: >-
-                            What the host takes from this relay, from all delivery nodes together. Mail
-                            beyond a limit waits.
+                            Limits for this host across all delivery nodes. Mail over a limit waits in the
+                            queue.
                           properties:
                             connections:
                               description: |-
-                                Open connections of all nodes together; nodes take turns when there are fewer connections than nodes. 0: as many as the pool's
-                                limits allow. Absent: as `provider` has it, else 0.
+                                Open connections of all nodes together; nodes take turns when there are fewer connections
+                                than nodes. 0: as many as the pool's limits allow. Absent: as `provider` has it, else 0.
                               maximum: 10000.0
                               minimum: 0.0
                               type: integer
                             messagesPerHour:
-                              description: "Messages an hour of all nodes together, spread evenly over it. 0 or absent: any number."
+                              description: "Messages per hour across all nodes, spread evenly. 0 or absent: no limit."
                               maximum: 4294967295.0
                               minimum: 0.0
                               type: integer
                             messagesPerMinute:
-                              description: "Messages a minute of all nodes together, spread evenly over it. 0: any number. Absent: as `provider` has it, else 0."
+                              description: |-
+                                Messages per minute across all nodes, spread evenly. 0: no limit. Absent: the default of
+                                `provider`, else 0.
                               maximum: 4294967295.0
                               minimum: 0.0
                               type: integer
                             messagesPerSecond:
-                              description: "Messages a second of all nodes together. 0 or absent: any number."
+                              description: "Messages per second across all nodes. 0 or absent: no limit."
                               maximum: 1000000.0
                               minimum: 0.0
                               type: integer
                             recipientsPerDay:
                               description: |-
-                                Recipients in any 24 hours. The queue counts them, so that a restart forgets none. 0: any number. Absent: as `provider` has it,
-                                else 0.
+                                Recipients in any 24 hours. The queue keeps the count, so it survives restarts. 0: no limit.
+                                Absent: the default of `provider`, else 0.
                               maximum: 4294967295.0
                               minimum: 0.0
                               type: integer
                             recipientsPerMessage:
                               description: |-
-                                Recipients in one transaction; the others follow in further transactions. 0: any number.
-                                Absent: as `provider` has it, else 0.
+                                Recipients per transaction; the rest follow in further transactions. 0: no limit. Absent:
+                                the default of `provider`, else 0.
                               maximum: 4294967295.0
                               minimum: 0.0
                               type: integer
@@ -505,8 +519,9 @@ spec:
                           type: string
                         recipientDomains:
                           description: |-
-                            Recipient domains whose mail goes to this host, as `partner.example` or `*.partner.example`. Their mail goes to no host that does not
-                            name them. Empty: the host takes mail for all domains that no host names.
+                            Recipient domains routed to this host, as `partner.example` or `*.partner.example`. Their
+                            mail goes only to hosts that list them. Empty: the host takes all domains that no host
+                            lists.
                           items:
                             maxLength: 253
                             minLength: 1
@@ -515,9 +530,10 @@ spec:
                           type: array
                         sender:
                           description: |-
-                            The address that all mail to this host is sent from, for providers that take mail from the account's own address only: it replaces
-                            the author's in From and in the envelope, and the author moves to Reply-To. In a RelayDomain it cannot be in another
-                            namespace's domain. Absent: mail is sent as it is.
+                            Sender address for all mail to this host, for providers that accept only the account's own
+                            address. It replaces the address in From and in the envelope, and the author moves to
+                            Reply-To. In a RelayDomain it cannot be in another namespace's domain. Absent: the sender is
+                            unchanged.
                           maxLength: 318
                           minLength: 3
                           pattern: >-
@@ -525,8 +541,8 @@ spec:
                           type: string
                         tls:
                           description: |-
-                            Whether mail goes to a smart host under TLS. Absent: `Required` with `auth`, else `Opportunistic`, for without a login nothing secret
-                            travels but the mail.
+                            TLS policy for a smart host. Absent: `Required` with `auth`, to protect the credentials, else
+                            `Opportunistic`.
                           enum:
                           - Opportunistic
                           - Encrypted
@@ -556,7 +572,7 @@ spec:
                 properties:
                   connections:
                     default: 500
-                    description: Open connections in all.
+                    description: Maximum open connections in total.
                     maximum: 10000.0
                     minimum: 1.0
                     type: integer
@@ -601,12 +617,12 @@ spec:
                     minimum: 0.0
                     type: integer
                   messagesPerHour:
-                    description: "Messages an hour, spread evenly over it; 0: no limit."
+                    description: "Messages per hour, spread evenly; 0: no limit."
                     maximum: 4294967295.0
                     minimum: 0.0
                     type: integer
                   messagesPerSecond:
-                    description: "Messages a second; 0: no limit."
+                    description: "Messages per second; 0: no limit."
                     maximum: 1000000.0
                     minimum: 0.0
                     type: integer
@@ -620,9 +636,9 @@ spec:
                 type: integer
               template:
                 default: {}
-                description: >-
-                  Settings that are added to the pods; each field replaces that of the
-                  RelayCluster's `template`.
+                description: |-
+                  Settings that are added to the pods; each field replaces that of the RelayCluster's
+                  `template`.
                 properties:
                   affinity:
                     description: Which Kubernetes nodes and other pods the pods are placed near to, or away from.
@@ -677,7 +693,7 @@ spec:
                   connectSeconds: 30
                   finalReplySeconds: 600
                   replySeconds: 300
-                description: How long a node waits for next hops.
+                description: Timeouts for connections to next hops.
                 properties:
                   connectSeconds:
                     default: 30
@@ -687,7 +703,9 @@ spec:
                     type: integer
                   finalReplySeconds:
                     default: 600
-                    description: "Timeout of the reply to the final dot, seconds (RFC 5321 section 4.5.3.2.6: at least ten minutes)."
+                    description: |-
+                      Timeout of the reply to the final dot, seconds (RFC 5321 section 4.5.3.2.6: at least ten
+                      minutes).
                     maximum: 3600.0
                     minimum: 600.0
                     type: integer
@@ -702,11 +720,13 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: What the operator saw of a delivery pool.
+            description: Observed state of a delivery pool.
             properties:
               conditions:
                 default: []
-                description: "Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, CredentialsReady, Programmed."
+                description: |-
+                  Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, CredentialsReady,
+                  Programmed.
                 items:
                   description: One aspect of an object's state, as `metav1.Condition`.
                   properties:
@@ -715,28 +735,28 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: Cause and remedy, for people.
+                      description: Human-readable cause and remedy.
                       maxLength: 32768
                       type: string
                     observedGeneration:
-                      description: Generation of the spec that this speaks of.
+                      description: Generation of the spec that the condition is based on.
                       format: int64
                       minimum: 0.0
                       type: integer
                     reason:
-                      description: Cause as one word, for programs.
+                      description: Machine-readable reason, in one word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: Status of the condition.
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: "Type of the condition: `Ready`, `Accepted`, …"
+                      description: "Type of the condition: `Ready`, `AcceptanceInfo`, …"
                       maxLength: 316
                       minLength: 1
                       type: string
@@ -757,7 +777,7 @@ spec:
                 format: int64
                 type: integer
               observedGeneration:
-                description: Generation of the spec that was looked at last.
+                description: Most recently observed generation of the spec.
                 format: int64
                 type: integer
               readyReplicas:

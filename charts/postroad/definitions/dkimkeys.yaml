@@ -40,12 +40,10 @@ spec:
           nothing but spec.revoked.
         properties:
           spec:
-            description: >-
-              One signing key of a domain. The operator makes it; a person sets nothing but
-              `revoked`.
+            description: A signing key of a domain. The operator creates it; users set only `revoked`.
             properties:
               algorithm:
-                description: Algorithm of its signatures.
+                description: Signature algorithm.
                 enum:
                 - RSA2048
                 - Ed25519
@@ -69,7 +67,9 @@ spec:
                 - name
                 type: object
               revoked:
-                description: "Write `true` when the key is known to others or lost: it never signs again. This cannot be undone."
+                description: |-
+                  Set to `true` if the key is compromised or lost. It never signs again. This cannot be
+                  undone.
                 type: boolean
               secretName:
                 description: The Secret with the key in `private.key`, PKCS#8 PEM.
@@ -84,7 +84,7 @@ spec:
                 minLength: 1
                 type: string
               source:
-                description: Who made the key.
+                description: Whether the key was generated or imported.
                 enum:
                 - Generated
                 - Imported
@@ -106,10 +106,10 @@ spec:
             - message: a revoked key stays revoked
               rule: "!(has(oldSelf.revoked) && oldSelf.revoked) || (has(self.revoked) && self.revoked)"
           status:
-            description: What the operator saw of a key.
+            description: Observed state of a key.
             properties:
               activeTime:
-                description: When it began to sign.
+                description: When the key started signing.
                 format: date-time
                 type: string
               conditions:
@@ -123,28 +123,28 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: Cause and remedy, for people.
+                      description: Human-readable cause and remedy.
                       maxLength: 32768
                       type: string
                     observedGeneration:
-                      description: Generation of the spec that this speaks of.
+                      description: Generation of the spec that the condition is based on.
                       format: int64
                       minimum: 0.0
                       type: integer
                     reason:
-                      description: Cause as one word, for programs.
+                      description: Machine-readable reason, in one word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: Status of the condition.
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: "Type of the condition: `Ready`, `Accepted`, …"
+                      description: "Type of the condition: `Ready`, `AcceptanceInfo`, …"
                       maxLength: 316
                       minLength: 1
                       type: string
@@ -161,7 +161,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               observedGeneration:
-                description: Generation of the spec that was looked at last.
+                description: Most recently observed generation of the spec.
                 format: int64
                 type: integer
               phase:
@@ -176,11 +176,11 @@ spec:
                 - Failed
                 type: string
               programmedRevision:
-                description: Revision of the configuration that brought its present use to the nodes.
+                description: Configuration revision that distributed the key's current state to the nodes.
                 format: int64
                 type: integer
               publishedTime:
-                description: When its record was seen, without being gone since.
+                description: Time since which the key's record has been continuously published.
                 format: date-time
                 type: string
               record:
@@ -191,7 +191,7 @@ spec:
                     maxLength: 253
                     type: string
                   value:
-                    description: Its value, as one string.
+                    description: The record's value, as one string.
                     maxLength: 2048
                     type: string
                 required:
@@ -199,7 +199,7 @@ spec:
                 - value
                 type: object
               retiringTime:
-                description: When it stopped signing.
+                description: When the key stopped signing.
                 format: date-time
                 type: string
               ttlSeconds:

@@ -41,12 +41,12 @@ spec:
         description: Nodes of a RelayCluster that accept mail by SMTP.
         properties:
           spec:
-            description: A pool of nodes at the edge.
+            description: A pool of edge nodes.
             properties:
               authenticationId:
                 description: |-
-                  Name under which nodes write Authentication-Results (the authserv-id of RFC 8601), and which mail servers behind the relay trust.
-                  Absent: the name in the banner.
+                  Name under which nodes write Authentication-Results (the authserv-id of RFC 8601), and which
+                  mail servers behind the relay trust. Absent: the name in the banner.
                 maxLength: 253
                 minLength: 1
                 pattern: ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$
@@ -58,15 +58,15 @@ spec:
                   properties:
                     action:
                       default: Reject
-                      description: What happens to the mail of a client that it lists.
+                      description: The action for mail from a listed client.
                       enum:
                       - Reject
                       - Mark
                       type: string
                     answers:
                       description: |-
-                        Answers that mean that a client is listed. Absent: all of 127.0.0.0/8, except 127.0.0.1 and 127.255.255.0/24, with which lists
-                        report errors.
+                        Answers that mean that a client is listed. Absent: all of 127.0.0.0/8, except 127.0.0.1 and
+                        127.255.255.0/24, with which lists report errors.
                       items:
                         maxLength: 15
                         type: string
@@ -76,7 +76,7 @@ spec:
                       - message: each answer is an address in 127.0.0.0/8, like 127.0.0.2
                         rule: self.all(a, a.startsWith('127.') && isIP(a))
                     zone:
-                      description: Its zone, like `zen.spamhaus.org`.
+                      description: The list's DNS zone, like `zen.spamhaus.org`.
                       maxLength: 189
                       minLength: 1
                       pattern: ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$
@@ -88,9 +88,10 @@ spec:
                 type: array
               clientAddress:
                 description: |-
-                  Where clients' addresses come from, against which the `networks` of RelayDomains are held. Absent outside of Kubernetes:
-                  `Connection`. Absent on Kubernetes: `networks` permit nobody, and the condition SourceAddressReliable says so; docs/upgrade.md
-                  describes pools that are older than this field.
+                  Source of the client addresses that are matched against the `networks` of RelayDomains. Absent
+                  outside Kubernetes: `Connection`. Absent on Kubernetes: `networks` permit no client, and the
+                  condition SourceAddressReliable says so; docs/upgrade.md describes pools that are older than
+                  this field.
                 enum:
                 - Connection
                 - ProxyProtocol
@@ -99,7 +100,7 @@ spec:
               clusterRef:
                 default:
                   name: postroad
-                description: The cluster that it belongs to.
+                description: The RelayCluster that this pool belongs to.
                 properties:
                   name:
                     default: postroad
@@ -118,8 +119,8 @@ spec:
                   rule: self == oldSelf
               disabledExtensions:
                 description: |-
-                  Extensions of SMTP that are not offered in the answer to EHLO, for clients that stumble over one. Without 8BITMIME there is no
-                  SMTPUTF8.
+                  SMTP extensions to omit from the EHLO reply, for clients that mishandle them. Disabling
+                  8BITMIME also disables SMTPUTF8.
                 items:
                   description: An extension of SMTP that can be left out of the answer to EHLO.
                   enum:
@@ -136,34 +137,35 @@ spec:
                 type: array
                 x-kubernetes-list-type: set
               drain:
-                description: What a leaving node does before `drainSeconds` begin.
+                description: Shutdown behaviour before `drainSeconds` starts.
                 properties:
                   acceptSeconds:
                     description: |-
-                      How long a terminating pod still accepts connections, seconds, so that load balancers can notice. Absent: 5 for a ClusterIP
-                      Service, 30 for NodePort, 60 for LoadBalancer. Kubernetes only.
+                      How long a terminating pod still accepts connections, seconds, so that load balancers can
+                      notice. Absent: 5 for a ClusterIP Service, 30 for NodePort, 60 for LoadBalancer. Kubernetes
+                      only.
                     maximum: 600.0
                     minimum: 0.0
                     type: integer
                 type: object
               drainSeconds:
                 default: 60
-                description: How long a leaving node waits for its SMTP sessions, seconds.
+                description: How long a terminating node waits for its SMTP sessions, in seconds.
                 maximum: 3600.0
                 minimum: 5.0
                 type: integer
               greetingPauseSeconds:
                 default: 0
                 description: |-
-                  How long a client is kept waiting for the greeting, seconds; one that talks in this time is no mail server and is
-                  refused. 0: nobody waits, and nobody is refused for that.
+                  Delay before the greeting, in seconds. A client that talks during the delay is rejected. 0
+                  disables both the delay and the check.
                 maximum: 60.0
                 minimum: 0.0
                 type: integer
               hostname:
                 description: |-
-                  Name in the banner, in EHLO's answer and in trace headers. Absent: the RelayCluster's `hostname`, and without one
-                  `<pool>-edge.<namespace>.svc`.
+                  Name in the banner, in EHLO's answer and in trace headers. Absent: the RelayCluster's
+                  `hostname`, and without one `<pool>-edge.<namespace>.svc`.
                 maxLength: 253
                 minLength: 1
                 pattern: ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$
@@ -178,21 +180,23 @@ spec:
                 properties:
                   connections:
                     default: 1000
-                    description: SMTP sessions at once.
+                    description: Maximum concurrent SMTP sessions.
                     maximum: 100000.0
                     minimum: 1.0
                     type: integer
                   connectionsPerSource:
                     default: 50
                     description: >-
-                      SMTP sessions at once from one client address (an IPv6 client counts by its
-                      /64).
+                      Maximum concurrent SMTP sessions per client address. IPv6 clients are grouped
+                      by /64.
                     maximum: 100000.0
                     minimum: 1.0
                     type: integer
                   messageSize:
                     default: 50Mi
-                    description: Largest message, a Kubernetes quantity in octets, 64Ki to 128Mi (RFC 1870).
+                    description: >-
+                      Maximum message size in bytes, as a Kubernetes quantity from 64Ki to 128Mi (RFC
+                      1870).
                     maxLength: 32
                     type: string
                     x-kubernetes-validations:
@@ -202,23 +206,25 @@ spec:
                         quantity(self).compareTo(quantity('128Mi')) <= 0
                   recipients:
                     default: 1000
-                    description: Recipients a message (RFC 5321 section 4.5.3.1.8 asks for at least 100).
+                    description: >-
+                      Maximum recipients per message (RFC 5321 section 4.5.3.1.8 requires at least
+                      100).
                     maximum: 10000.0
                     minimum: 100.0
                     type: integer
                 type: object
               listeners:
                 default: []
-                description: >-
-                  Ports that mail is accepted on. Needed on Kubernetes; elsewhere the program's
-                  flags say where it listens.
+                description: |-
+                  Ports that mail is accepted on. Needed on Kubernetes; elsewhere the program's flags say
+                  where it listens.
                 items:
                   description: A port that mail is accepted on.
                   properties:
                     auth:
                       description: |-
-                        Whether clients log in on a port. Absent: `Off` for SMTP, else `Optional`; on Kubernetes `Required`, except in pools that are older than
-                        this field.
+                        Whether clients log in on a port. Absent: `Off` for SMTP, else `Optional`; on Kubernetes
+                        `Required`, except in pools that are older than this field.
                       enum:
                       - "Off"
                       - Optional
@@ -226,8 +232,8 @@ spec:
                       type: string
                     clearTextLoginNetworks:
                       description: |-
-                        Networks of old devices that know no TLS and may log in without it, as CIDR. Anybody on the way reads their passwords, so
-                        only private networks can be named.
+                        Networks of legacy devices that may log in without TLS, as CIDR. Their passwords are exposed
+                        on the network, so only private networks are allowed.
                       items:
                         maxLength: 49
                         type: string
@@ -266,9 +272,9 @@ spec:
                       description: TLS on this port.
                       properties:
                         issuerRef:
-                          description: >-
-                            Issuer from which cert-manager gets a certificate for the pool's hostname,
-                            which becomes the default. Kubernetes only.
+                          description: |-
+                            Issuer from which cert-manager gets a certificate for the pool's hostname, which becomes the
+                            default. Kubernetes only.
                           properties:
                             group:
                               default: cert-manager.io
@@ -291,7 +297,7 @@ spec:
                           - name
                           type: object
                         mode:
-                          description: When a port is encrypted.
+                          description: The TLS mode of a port.
                           enum:
                           - Disabled
                           - Optional
@@ -300,9 +306,9 @@ spec:
                           type: string
                         secretNames:
                           default: []
-                          description: >-
-                            Secrets of type kubernetes.io/tls, chosen by SNI; the first is the default. All
-                            listeners of a pool share theirs.
+                          description: |-
+                            Secrets of type kubernetes.io/tls, chosen by SNI; the first is the default. All listeners of
+                            a pool share theirs.
                           items:
                             maxLength: 253
                             minLength: 1
@@ -328,14 +334,14 @@ spec:
                 - name
                 x-kubernetes-list-type: map
               milters:
-                description: >-
-                  Mail filters, such as rspamd and ClamAV, that are asked in this order before a
-                  message is accepted.
+                description: |-
+                  Mail filters, such as rspamd and ClamAV, that run in this order before a message is
+                  accepted.
                 items:
                   description: A mail filter that speaks the milter protocol.
                   properties:
                     address:
-                      description: "Where it listens: `HOST:PORT`, or `unix:/PATH`."
+                      description: "The milter's address: `HOST:PORT` or `unix:/PATH`."
                       maxLength: 260
                       type: string
                       x-kubernetes-validations:
@@ -343,23 +349,23 @@ spec:
                         rule: self.matches('^(unix:/.+|(\\[[0-9a-fA-F:.]+\\]|[^ :/@]+):[0-9]{1,5})$')
                     mail:
                       default: All
-                      description: Which mail it sees.
+                      description: Which mail the milter receives.
                       enum:
                       - All
                       - Inbound
                       - Submitted
                       type: string
                     name:
-                      description: Its name in logs and metrics, a DNS label.
+                      description: The milter's name in logs and metrics, a DNS label.
                       maxLength: 63
                       minLength: 1
                       pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                       type: string
                     onFailure:
                       default: Defer
-                      description: >-
-                        What happens to a message when the milter cannot be reached, is too slow, or
-                        breaks the protocol.
+                      description: |-
+                        What happens to a message when the milter cannot be reached, is too slow, or breaks the
+                        protocol.
                       enum:
                       - Defer
                       - Accept
@@ -368,7 +374,7 @@ spec:
                       type: string
                     timeoutSeconds:
                       default: 30
-                      description: How long it may take for one message, seconds.
+                      description: Timeout per message, in seconds.
                       maximum: 300.0
                       minimum: 1.0
                       type: integer
@@ -383,21 +389,21 @@ spec:
                   rule: self.all(a, self.exists_one(b, a.name == b.name))
               postmaster:
                 description: |-
-                  Who gets the mail to `Postmaster`, and to `postmaster@` the hostname, which every mail server must take (RFC 5321
-                  section 4.5.1). Absent: it is refused.
+                  Address that receives mail to `Postmaster` and to `postmaster@` the hostname, which every
+                  mail server must accept (RFC 5321 section 4.5.1). Absent: such mail is rejected.
                 maxLength: 318
                 minLength: 3
                 pattern: >-
                   ^[A-Za-z0-9._+-]{1,64}@[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$
                 type: string
               proxyProtocol:
-                description: Proxies that say in a PROXY protocol header for whom they connect.
+                description: Trusted proxies that send PROXY protocol headers.
                 properties:
                   trustedNetworks:
                     default: []
                     description: |-
-                      Networks of proxies, as CIDR, never /0. Each connection from there must begin with a header, on every listener, and is
-                      closed without one. A proxy's own address is no client's: `networks` never permit it.
+                      Networks of proxies, as CIDR, never /0. On every listener, a connection from these networks
+                      must start with a header or is closed. A proxy's own address never matches `networks`.
                     items:
                       maxLength: 49
                       type: string
@@ -420,8 +426,9 @@ spec:
                 type: integer
               selfSignedCertificate:
                 description: |-
-                  Whether a pool without another certificate offers STARTTLS to every client with a self-signed one; otherwise it does so only where
-                  accounts log in. Absent: true, unless the pool already runs without a certificate. Kubernetes only.
+                  Whether a pool without another certificate offers STARTTLS to every client with a
+                  self-signed one; otherwise it does so only where accounts log in. Absent: true, unless the
+                  pool already runs without a certificate. Kubernetes only.
                 type: boolean
               service:
                 default:
@@ -441,13 +448,17 @@ spec:
                     type: object
                   externalTrafficPolicy:
                     default: Local
-                    description: "`Local` keeps the client's address, by which networks are recognised. Not written for ClusterIP."
+                    description: |-
+                      `Local` keeps the client's address, by which networks are recognised. Not written for
+                      ClusterIP.
                     enum:
                     - Local
                     - Cluster
                     type: string
                   ipFamilyPolicy:
-                    description: "Address families of the Service. Absent: `PreferDualStack` for a new Service; an existing one keeps its policy."
+                    description: |-
+                      Address families of the Service. Absent: `PreferDualStack` for a new Service; an existing one
+                      keeps its policy.
                     enum:
                     - SingleStack
                     - PreferDualStack
@@ -476,9 +487,9 @@ spec:
                 type: object
               template:
                 default: {}
-                description: >-
-                  Settings that are added to the pods; each field replaces that of the
-                  RelayCluster's `template`.
+                description: |-
+                  Settings that are added to the pods; each field replaces that of the RelayCluster's
+                  `template`.
                 properties:
                   affinity:
                     description: Which Kubernetes nodes and other pods the pods are placed near to, or away from.
@@ -549,7 +560,7 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: What the operator saw of an edge pool.
+            description: Observed state of an edge pool.
             properties:
               addresses:
                 default: []
@@ -561,7 +572,9 @@ spec:
                 type: array
               conditions:
                 default: []
-                description: "Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, Programmed, CertificatesReady, SourceAddressReliable, LoginRequired."
+                description: |-
+                  Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, Programmed,
+                  CertificatesReady, SourceAddressReliable, LoginRequired.
                 items:
                   description: One aspect of an object's state, as `metav1.Condition`.
                   properties:
@@ -570,28 +583,28 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: Cause and remedy, for people.
+                      description: Human-readable cause and remedy.
                       maxLength: 32768
                       type: string
                     observedGeneration:
-                      description: Generation of the spec that this speaks of.
+                      description: Generation of the spec that the condition is based on.
                       format: int64
                       minimum: 0.0
                       type: integer
                     reason:
-                      description: Cause as one word, for programs.
+                      description: Machine-readable reason, in one word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: Status of the condition.
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: "Type of the condition: `Ready`, `Accepted`, …"
+                      description: "Type of the condition: `Ready`, `AcceptanceInfo`, …"
                       maxLength: 316
                       minLength: 1
                       type: string
@@ -611,10 +624,10 @@ spec:
                 default: []
                 description: State of the listeners.
                 items:
-                  description: What the operator saw of a listener.
+                  description: Observed state of a listener.
                   properties:
                     certificateNotAfter:
-                      description: When the first of its certificates ends.
+                      description: Earliest expiry time of the listener's certificates.
                       format: date-time
                       type: string
                     name:
@@ -634,7 +647,7 @@ spec:
                 format: int64
                 type: integer
               observedGeneration:
-                description: Generation of the spec that was looked at last.
+                description: Most recently observed generation of the spec.
                 format: int64
                 type: integer
               readyReplicas:

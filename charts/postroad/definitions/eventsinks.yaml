@@ -56,7 +56,7 @@ spec:
                 properties:
                   events:
                     default: 100
-                    description: Events in one request at most.
+                    description: Maximum events per request.
                     maximum: 1000.0
                     minimum: 1.0
                     type: integer
@@ -79,7 +79,7 @@ spec:
               clusterRef:
                 default:
                   name: postroad
-                description: The cluster that it belongs to.
+                description: The RelayCluster that this webhook belongs to.
                 properties:
                   name:
                     default: postroad
@@ -119,8 +119,9 @@ spec:
                 type: array
               secretName:
                 description: |-
-                  The Secret, of the same namespace, with the signing secret in `current`: `whsec_` and base64, or plain text, for a key of 24 to 256 octets.
-                  `next` signs too during a rotation, and `ca.crt` holds a private CA of the receiver. Without Kubernetes: the directory
+                  The Secret, in the same namespace, with the signing secret in `current`: `whsec_` and
+                  base64, or plain text, for a key of 24 to 256 bytes. `next` also signs during a rotation,
+                  and `ca.crt` holds the receiver's private CA. Without Kubernetes: the directory
                   `secrets/<secretName>` beside the resources, with files of these names.
                 maxLength: 128
                 minLength: 1
@@ -128,12 +129,14 @@ spec:
                 type: string
               suspended:
                 default: false
-                description: Pauses the sink. When it is resumed, it gets the events that are still kept.
+                description: >-
+                  Pauses the webhook. When resumed, it receives the events that are still
+                  retained.
                 type: boolean
               url:
-                description: >-
-                  The receiver's URL. Private addresses and `http://` work only inside the
-                  cluster's `access.sinkNetworks`. The URL is not kept secret.
+                description: |-
+                  The receiver's URL. Private addresses and `http://` work only inside the cluster's
+                  `access.sinkNetworks`. The URL is not kept secret.
                 maxLength: 2048
                 pattern: ^https?://
                 type: string
@@ -142,7 +145,7 @@ spec:
             - url
             type: object
           status:
-            description: What the operator saw of a sink.
+            description: Observed state of an EventSink.
             properties:
               conditions:
                 default: []
@@ -155,28 +158,28 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: Cause and remedy, for people.
+                      description: Human-readable cause and remedy.
                       maxLength: 32768
                       type: string
                     observedGeneration:
-                      description: Generation of the spec that this speaks of.
+                      description: Generation of the spec that the condition is based on.
                       format: int64
                       minimum: 0.0
                       type: integer
                     reason:
-                      description: Cause as one word, for programs.
+                      description: Machine-readable reason, in one word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: Status of the condition.
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: "Type of the condition: `Ready`, `Accepted`, …"
+                      description: "Type of the condition: `Ready`, `AcceptanceInfo`, …"
                       maxLength: 316
                       minLength: 1
                       type: string
@@ -193,7 +196,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               observedGeneration:
-                description: Generation of the spec that was looked at last.
+                description: Most recently observed generation of the spec.
                 format: int64
                 type: integer
               programmedRevision:

@@ -51,7 +51,7 @@ spec:
               clusterRef:
                 default:
                   name: postroad
-                description: The cluster that it belongs to.
+                description: The RelayCluster that this pool belongs to.
                 properties:
                   name:
                     default: postroad
@@ -70,7 +70,9 @@ spec:
                   rule: self == oldSelf
               replaceAfterSeconds:
                 default: 900
-                description: "How long a node may be away until it is replaced under a new id, seconds; 0: never."
+                description: |-
+                  How long a node may be unavailable before it is replaced under a new id, in seconds; 0:
+                  never.
                 format: int32
                 maximum: 604800.0
                 minimum: 0.0
@@ -80,14 +82,18 @@ spec:
                   rule: self == 0 || self >= 60
               replicas:
                 default: 3
-                description: "Queue nodes: more nodes carry more; each shard stays on `replicationFactor` of them."
+                description: |-
+                  Number of queue nodes. More nodes add capacity; each shard stays on `replicationFactor` of
+                  them.
                 format: int32
                 maximum: 64.0
                 minimum: 1.0
                 type: integer
               replicationFactor:
                 default: 3
-                description: "Copies of every shard: 1, 3 or 5. When it changes, they come and go one by one, in a queue that takes mail meanwhile."
+                description: |-
+                  Replicas of each shard: 1, 3 or 5. On a change, replicas are added or removed one at a time
+                  while the queue keeps accepting mail.
                 format: int32
                 maximum: 5.0
                 minimum: 1.0
@@ -98,8 +104,8 @@ spec:
               shards:
                 default: 16
                 description: >-
-                  Raft groups beside the control group, a power of two. It cannot be changed
-                  later.
+                  Number of Raft groups besides the control group, a power of two. It cannot be
+                  changed later.
                 format: int32
                 maximum: 256.0
                 minimum: 1.0
@@ -119,15 +125,17 @@ spec:
                   size:
                     default: 20Gi
                     description: |-
-                      Size of each volume, a Kubernetes quantity; at least 2Gi. It can be lowered only to take back an increase that failed
-                      (reason `VolumeCannotGrow`).
+                      Size of each volume, a Kubernetes quantity; at least 2Gi. It can be lowered only to take
+                      back an increase that failed (reason `VolumeCannotGrow`).
                     maxLength: 32
                     type: string
                     x-kubernetes-validations:
                     - message: size is a quantity of at least 2Gi
                       rule: isQuantity(self) && quantity(self).compareTo(quantity('2Gi')) >= 0
                   storageClassName:
-                    description: "StorageClass of the volumes; absent: the default one of Kubernetes. It cannot be changed later."
+                    description: |-
+                      StorageClass of the volumes; absent: the default one of Kubernetes. It cannot be changed
+                      later.
                     maxLength: 253
                     type: string
                   whenDeleted:
@@ -139,7 +147,7 @@ spec:
                     type: string
                   whenScaled:
                     default: Retain
-                    description: What becomes of the volume of a node that was scaled away.
+                    description: What happens to a node's volume on scale-down.
                     enum:
                     - Retain
                     - Delete
@@ -152,9 +160,9 @@ spec:
                     (!has(self.storageClassName) || self.storageClassName == oldSelf.storageClassName)
               template:
                 default: {}
-                description: >-
-                  Settings that are added to the pods; each field replaces that of the
-                  RelayCluster's `template`.
+                description: |-
+                  Settings that are added to the pods; each field replaces that of the RelayCluster's
+                  `template`.
                 properties:
                   affinity:
                     description: Which Kubernetes nodes and other pods the pods are placed near to, or away from.
@@ -211,15 +219,17 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: What the operator saw of a queue pool.
+            description: Observed state of a queue pool.
             properties:
               clusterID:
-                description: "Id of the queue: volumes that carry it belong here."
+                description: Id of the queue, which also identifies its volumes.
                 maxLength: 36
                 type: string
               conditions:
                 default: []
-                description: "Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, QuorumHealthy, CopiesSpread, ScaleBlocked."
+                description: |-
+                  Conditions: Ready, Progressing, Degraded, Reconciling, Stalled, Accepted, QuorumHealthy,
+                  CopiesSpread, ScaleBlocked.
                 items:
                   description: One aspect of an object's state, as `metav1.Condition`.
                   properties:
@@ -228,28 +238,28 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: Cause and remedy, for people.
+                      description: Human-readable cause and remedy.
                       maxLength: 32768
                       type: string
                     observedGeneration:
-                      description: Generation of the spec that this speaks of.
+                      description: Generation of the spec that the condition is based on.
                       format: int64
                       minimum: 0.0
                       type: integer
                     reason:
-                      description: Cause as one word, for programs.
+                      description: Machine-readable reason, in one word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: Status of the condition.
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: "Type of the condition: `Ready`, `Accepted`, …"
+                      description: "Type of the condition: `Ready`, `AcceptanceInfo`, …"
                       maxLength: 316
                       minLength: 1
                       type: string
@@ -291,15 +301,15 @@ spec:
                   description: A queue node.
                   properties:
                     certificateNotAfter:
-                      description: When its certificate ends.
+                      description: When the node's certificate expires.
                       format: date-time
                       type: string
                     groups:
-                      description: Groups that it holds a copy of.
+                      description: Number of Raft groups with a replica on this node.
                       format: int32
                       type: integer
                     leads:
-                      description: Groups that it leads.
+                      description: Number of Raft groups that this node leads.
                       format: int32
                       type: integer
                     machine:
@@ -307,19 +317,19 @@ spec:
                       maxLength: 253
                       type: string
                     nodeID:
-                      description: Names a disk; never used again for another.
+                      description: Id of the node's disk. It is never reused.
                       format: int64
                       maximum: 4294967295.0
                       minimum: 1.0
                       type: integer
                     podName:
                       default: ""
-                      description: Name of its pod.
+                      description: Name of the node's pod.
                       maxLength: 253
                       type: string
                     pvcName:
                       default: ""
-                      description: Name of its PersistentVolumeClaim.
+                      description: Name of the node's PersistentVolumeClaim.
                       maxLength: 253
                       type: string
                     state:
@@ -332,11 +342,11 @@ spec:
                       - Lost
                       type: string
                     version:
-                      description: Version of its program.
+                      description: Postroad version of the node.
                       maxLength: 64
                       type: string
                     zone:
-                      description: Zone that it runs in.
+                      description: Zone that the node runs in.
                       maxLength: 63
                       type: string
                   required:
@@ -353,7 +363,7 @@ spec:
                 format: int64
                 type: integer
               observedGeneration:
-                description: Generation of the spec that was looked at last.
+                description: Most recently observed generation of the spec.
                 format: int64
                 type: integer
               operation:
@@ -364,11 +374,11 @@ spec:
                     format: int64
                     type: integer
                   startTime:
-                    description: When it began.
+                    description: When the operation started.
                     format: date-time
                     type: string
                   step:
-                    description: Step that it has reached.
+                    description: Current step of the operation.
                     maxLength: 64
                     type: string
                   type:

@@ -45,7 +45,7 @@ spec:
         description: "One mail relay: its certificates, keys and policies. Pools and domains refer to it by clusterRef."
         properties:
           spec:
-            description: "What holds for a whole cluster: who may declare what, how names are resolved, when mail is tried again."
+            description: Cluster-wide settings, including access control, DNS and retries.
             properties:
               access:
                 default:
@@ -117,24 +117,25 @@ spec:
                       rule: (self.from == 'Selector') == has(self.selector)
                   domainOwnership:
                     description: |-
-                      Whether a namespace must prove that a domain is its own. Absent: `Trust` when only the cluster's own namespace may declare
-                      domains, else `DNS`.
+                      Whether a namespace must prove that a domain is its own. Absent: `Trust` when only the cluster's
+                      own namespace may declare domains, else `DNS`.
                     enum:
                     - Trust
                     - DNS
                     type: string
                   maxTokenLifetimeSeconds:
                     description: |-
-                      A ServiceAccount token that was issued for longer cannot log in, seconds. A token outlives its pod by at most this time.
-                      Absent: 86400.
+                      Maximum lifetime of a ServiceAccount token that may log in, in seconds. A token outlives its
+                      pod by at most this time. Absent: 86400.
                     maximum: 315360000.0
                     minimum: 600.0
                     type: integer
                   networks:
                     default: []
                     description: |-
-                      Every network of a RelayDomain must lie inside one of these, never /0. An empty list allows none. So does an absent one,
-                      except that in files (`-f`) it does not restrict the RelayCluster's own namespace.
+                      Every network of a RelayDomain must lie inside one of these, never /0. An empty list allows
+                      none. So does an absent one, except that in files (`-f`) it does not restrict the
+                      RelayCluster's own namespace.
                     items:
                       maxLength: 49
                       type: string
@@ -149,8 +150,9 @@ spec:
                         cidr(n).masked())
                   nextHopNetworks:
                     description: |-
-                      Private and loopback networks in which targets, tenants' smart hosts and MX hosts may be, as CIDR. Absent: all. Empty: none.
-                      A DeliveryPool's smart hosts are not restricted. Link-local and metadata addresses are never allowed.
+                      Private and loopback networks in which targets, tenants' smart hosts and MX hosts may be, as
+                      CIDR. Absent: all. Empty: none. A DeliveryPool's smart hosts are not restricted. Link-local
+                      and metadata addresses are never allowed.
                     items:
                       maxLength: 49
                       type: string
@@ -165,13 +167,13 @@ spec:
                         cidr(n).masked())
                   privateTokenEndpoints:
                     description: |-
-                      Smart hosts' token endpoints may be at loopback and private addresses. Whoever declares a smart host chooses the URL, and nodes
-                      reach what others do not.
+                      Allows smart host token endpoints at loopback and private addresses. Anyone who declares a
+                      smart host chooses the URL, and nodes may reach otherwise inaccessible networks.
                     type: boolean
                   sinkNetworks:
-                    description: >-
-                      Private networks in which the receivers of EventSinks may be, as CIDR. Every
-                      admitted namespace can have requests sent there.
+                    description: |-
+                      Private networks in which the receivers of EventSinks may be, as CIDR. Every admitted
+                      namespace can have requests sent there.
                     items:
                       maxLength: 49
                       type: string
@@ -188,14 +190,14 @@ spec:
               deletionPolicy:
                 default: Retain
                 description: |-
-                  What becomes of the CA and the sealing key when the RelayCluster is deleted, and of made DKIM keys when their
-                  RelayDomain is. It may be changed at any time and counts for those that are there too.
+                  What happens to the CA and the sealing key when the RelayCluster is deleted, and to
+                  generated DKIM keys when their RelayDomain is deleted. Changes also apply to existing keys.
                 enum:
                 - Retain
                 - Delete
                 type: string
               delivery:
-                description: "Whom mail may be delivered to: for relays of test systems, whose mail must not come to customers."
+                description: Restricts recipients, so that mail from test systems cannot reach customers.
                 properties:
                   catch:
                     description: |-
@@ -219,9 +221,10 @@ spec:
                   onlyTo:
                     default: []
                     description: |-
-                      Domains (`shop.example`), all domains below one (`*.shop.example`) and addresses (`ann@shop.example`) that mail is delivered to.
-                      Other mail goes to `redirectTo` or `catch`; without them it is returned as undeliverable.
-                      Empty, without either of them: mail is delivered to everybody.
+                      Domains (`shop.example`), all domains below one (`*.shop.example`) and addresses
+                      (`ann@shop.example`) that mail is delivered to. Other mail goes to `redirectTo` or `catch`;
+                      without them it is returned as undeliverable. Empty, without either of them: mail is
+                      delivered to everybody.
                     items:
                       maxLength: 254
                       minLength: 1
@@ -252,7 +255,7 @@ spec:
                     type: string
                   resolvers:
                     default: []
-                    description: "`ip` or `ip:port`; empty: as the system's resolv.conf says."
+                    description: DNS servers as `ip` or `ip:port`. Empty uses the system's resolv.conf.
                     items:
                       maxLength: 53
                       type: string
@@ -264,9 +267,9 @@ spec:
                 properties:
                   days:
                     default: 7
-                    description: >-
-                      How long events are kept, days. 0 turns history off, and with it search,
-                      reports and webhooks.
+                    description: |-
+                      How long events are kept, days. 0 turns history off, and with it search, reports and
+                      webhooks.
                     maximum: 400.0
                     minimum: 0.0
                     type: integer
@@ -279,8 +282,9 @@ spec:
                 type: object
               hostname:
                 description: |-
-                  Host name of the relay, like `mail.example.org`: for its greeting, EHLO, trace headers, and the sender of delivery reports.
-                  A pool may have another name. Absent: EHLO has an address, and reports come from a domain of the message's tenant.
+                  Host name of the relay, like `mail.example.org`, used in the greeting, EHLO, trace fields
+                  and the sender of bounces. A pool may override it. Absent: EHLO uses an address, and bounces
+                  come from a domain of the message's tenant.
                 maxLength: 255
                 type: string
                 x-kubernetes-validations:
@@ -288,8 +292,8 @@ spec:
                   rule: self.matches('^[^ @:/*_]*$')
               image:
                 description: |-
-                  Image of all nodes. Absent: the one that the operator was told with `--node-image` when it first saw the cluster, so
-                  that a new operator alone replaces no pod.
+                  Image of all nodes. Absent: the operator's `--node-image` at the time it first saw the
+                  cluster, so upgrading the operator alone replaces no pods.
                 maxLength: 512
                 type: string
               imagePullSecrets:
@@ -322,15 +326,16 @@ spec:
                     type: integer
                   caSecretName:
                     description: |-
-                      Secret in the same namespace with a CA of your own, a root or an intermediate: `tls.crt` and `tls.key`, or `ca.crt` and `ca.key`.
-                      Changing the CA in it, or this field, starts a rotation. Absent: the operator generates the CA.
+                      Secret in the same namespace with a CA of your own, a root or an intermediate: `tls.crt` and
+                      `tls.key`, or `ca.crt` and `ca.key`. Changing the CA in it, or this field, starts a
+                      rotation. Absent: the operator generates the CA.
                     maxLength: 253
                     minLength: 1
                     pattern: ^[a-z0-9]([-.a-z0-9]*[a-z0-9])?$
                     type: string
                   leafDays:
                     default: 30
-                    description: Life of a node's certificate, days; it is renewed at two thirds.
+                    description: Lifetime of a node's certificate, in days. It is renewed after two thirds.
                     maximum: 90.0
                     minimum: 1.0
                     type: integer
@@ -349,7 +354,9 @@ spec:
                 - None
                 type: string
               maintenanceWindows:
-                description: "When the operator may restart healthy pods for another image or `template`; empty: at any time."
+                description: |-
+                  When the operator may restart healthy pods for another image or `template`; empty: at any
+                  time.
                 items:
                   description: A weekly period in which the operator may restart healthy pods.
                   properties:
@@ -370,12 +377,12 @@ spec:
                       maxItems: 7
                       type: array
                     durationMinutes:
-                      description: How long it stays open, minutes; it may extend past midnight.
+                      description: Length of the window in minutes. It may extend past midnight.
                       maximum: 10080.0
                       minimum: 5.0
                       type: integer
                     start:
-                      description: Local time at which it opens, like `02:30`.
+                      description: Local time at which the window opens, like `02:30`.
                       maxLength: 5
                       type: string
                       x-kubernetes-validations:
@@ -402,7 +409,7 @@ spec:
                 - Disabled
                 type: string
               pacing:
-                description: "How fast mail is delivered: limits of mailbox providers, shares of tenants, and what replies ask for."
+                description: "Delivery pacing: mailbox provider limits, tenant shares and reply rules."
                 properties:
                   builtInReplies:
                     default: Enabled
@@ -413,15 +420,15 @@ spec:
                     type: string
                   providers:
                     description: |-
-                      Mailbox providers: changes to built-in ones, and further ones. All domains whose MX hosts belong to a provider share its limits
-                      and pauses.
+                      Mailbox providers: changes to built-in ones, and further ones. All domains whose MX hosts
+                      belong to a provider share its limits and pauses.
                     items:
                       description: A receiver that hosts the mail of many domains.
                       properties:
                         limits:
                           description: >-
-                            What the provider gets from all delivery nodes together. A limit that is absent
-                            keeps its built-in value.
+                            Limits for the provider across all delivery nodes. An absent limit keeps its
+                            built-in value.
                           properties:
                             connections:
                               description: "Open connections; 0: no limit."
@@ -429,25 +436,28 @@ spec:
                               minimum: 0.0
                               type: integer
                             messagesPerHour:
-                              description: "Messages an hour, spread evenly over it; 0: no limit."
+                              description: "Messages per hour, spread evenly; 0: no limit."
                               maximum: 4294967295.0
                               minimum: 0.0
                               type: integer
                             messagesPerSecond:
-                              description: "Messages a second; 0: no limit."
+                              description: "Messages per second; 0: no limit."
                               maximum: 1000000.0
                               minimum: 0.0
                               type: integer
                           type: object
                         messagesPerConnection:
-                          description: "Messages before a connection to the provider is closed. Absent: the built-in value, else that of the DeliveryPool."
+                          description: |-
+                            Messages before a connection to the provider is closed. Absent: the built-in value, else
+                            that of the DeliveryPool.
                           maximum: 10000.0
                           minimum: 1.0
                           type: integer
                         mx:
                           description: |-
-                            Suffixes of its MX host names, matched at label boundaries: `google.com` matches `aspmx.l.google.com`. The longest suffix decides
-                            between providers. Required unless the provider is built in.
+                            Suffixes of its MX host names, matched at label boundaries: `google.com` matches
+                            `aspmx.l.google.com`. The longest suffix decides between providers. Required unless the
+                            provider is built in.
                           items:
                             maxLength: 256
                             minLength: 1
@@ -455,9 +465,9 @@ spec:
                           maxItems: 64
                           type: array
                         name:
-                          description: >-
-                            Name of the provider. With the name of a built-in one, like `gmail`, the fields
-                            that are written replace its own.
+                          description: |-
+                            Name of the provider. If it names a built-in provider, like `gmail`, the fields set here
+                            override the built-in values.
                           maxLength: 63
                           minLength: 1
                           pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
@@ -471,13 +481,13 @@ spec:
                     - name
                     x-kubernetes-list-type: map
                   replies:
-                    description: >-
-                      What to do when a next hop refuses or defers mail. These rules come before the
-                      built-in ones, and the first that matches counts.
+                    description: |-
+                      What to do when a next hop refuses or defers mail. These rules come before the built-in
+                      ones, and the first that matches counts.
                     items:
                       description: >-
-                        What to do about certain replies. A reply matches when it meets all conditions
-                        that are written.
+                        A rule that maps SMTP replies to an action. A reply must meet all conditions
+                        that are set.
                       properties:
                         action:
                           description: What happens when a reply matches.
@@ -507,15 +517,17 @@ spec:
                           maxItems: 64
                           type: array
                         name:
-                          description: >-
-                            Name of the rule, as `postroad why` shows it. A built-in rule of the same name
-                            no longer applies.
+                          description: |-
+                            Name of the rule, as `postroad why` shows it. A built-in rule of the same name no longer
+                            applies.
                           maxLength: 63
                           minLength: 1
                           pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
                           type: string
                         pauseSeconds:
-                          description: "Length of the pause, seconds. Absent: 300 for `PauseProvider` and `PauseSender`, 2 for `SlowDown`. Other actions have no pause."
+                          description: |-
+                            Length of the pause, seconds. Absent: 300 for `PauseProvider` and `PauseSender`, 2 for
+                            `SlowDown`. Other actions have no pause.
                           maximum: 86400.0
                           minimum: 1.0
                           type: integer
@@ -525,7 +537,9 @@ spec:
                           minLength: 1
                           type: string
                         text:
-                          description: "Phrases of which the reply must contain one, in any letter case. Mail addresses in the reply are not searched. Empty: any text."
+                          description: |-
+                            Phrases of which the reply must contain one, in any letter case. Mail addresses in the reply
+                            are not searched. Empty: any text.
                           items:
                             maxLength: 200
                             minLength: 1
@@ -554,7 +568,7 @@ spec:
                       description: A tenant's share of delivery.
                       properties:
                         limits:
-                          description: Limits of its mail to all next hops, from all delivery nodes together.
+                          description: Limits on the tenant's mail to all next hops, across all delivery nodes.
                           properties:
                             connections:
                               description: "Open connections; 0: no limit."
@@ -562,12 +576,12 @@ spec:
                               minimum: 0.0
                               type: integer
                             messagesPerHour:
-                              description: "Messages an hour, spread evenly over it; 0: no limit."
+                              description: "Messages per hour, spread evenly; 0: no limit."
                               maximum: 4294967295.0
                               minimum: 0.0
                               type: integer
                             messagesPerSecond:
-                              description: "Messages a second; 0: no limit."
+                              description: "Messages per second; 0: no limit."
                               maximum: 1000000.0
                               minimum: 0.0
                               type: integer
@@ -580,7 +594,9 @@ spec:
                           type: string
                         weight:
                           default: 1
-                          description: "Its share while several tenants wait for the same next hop: weight 3 gets three messages out for each one of weight 1."
+                          description: |-
+                            The tenant's share when several tenants wait for the same next hop: weight 3 sends three
+                            messages for each one of weight 1.
                           maximum: 1000.0
                           minimum: 1.0
                           type: integer
@@ -596,8 +612,8 @@ spec:
               paused:
                 default: false
                 description: |-
-                  Pauses the operator: it only writes status, and renews the certificates between nodes, without which they would be cut off
-                  from one another. Everything else waits, a changed `deletionPolicy` too.
+                  Pauses the operator. It then only updates status and renews the certificates that nodes need
+                  to reach each other. All other changes wait, including `deletionPolicy`.
                 type: boolean
               retry:
                 default:
@@ -605,11 +621,11 @@ spec:
                   firstSeconds: 300
                   giveUpAfterHours: 120
                   maxSeconds: 14400
-                description: When deferred mail is tried again.
+                description: Retry schedule for deferred mail.
                 properties:
                   delayNoticeAfterHours:
                     default: 4
-                    description: "Age at which the sender is told of the delay, hours, at most `giveUpAfterHours`; 0: never."
+                    description: "Age in hours at which a delay notification is sent, at most `giveUpAfterHours`; 0: never."
                     maximum: 720.0
                     minimum: 0.0
                     type: integer
@@ -621,15 +637,15 @@ spec:
                     type: integer
                   giveUpAfterHours:
                     default: 120
-                    description: >-
-                      Age at which mail is returned, hours. RFC 5321 section 4.5.4.1 asks for four to
-                      five days.
+                    description: |-
+                      Age in hours at which mail is bounced. RFC 5321 section 4.5.4.1 recommends four to five
+                      days.
                     maximum: 720.0
                     minimum: 1.0
                     type: integer
                   maxSeconds:
                     default: 14400
-                    description: The longest wait, seconds; at least `firstSeconds`.
+                    description: Maximum delay between attempts, in seconds; at least `firstSeconds`.
                     maximum: 86400.0
                     minimum: 30.0
                     type: integer
@@ -640,13 +656,13 @@ spec:
                 - message: delayNoticeAfterHours must be at most giveUpAfterHours; 0 sends no notice
                   rule: self.delayNoticeAfterHours <= self.giveUpAfterHours
               suppression:
-                description: How the relay adds recipients to the suppression list by itself.
+                description: Automatic additions to the suppression list.
                 properties:
                   automatic:
                     default: true
-                    description: >-
-                      Suppress recipients who complained, or whom their own host refused as unknown
-                      on two different days.
+                    description: |-
+                      Suppress recipients who complained, or whom their own host refused as unknown on two
+                      different days.
                     type: boolean
                   days:
                     default: 30
@@ -711,16 +727,16 @@ spec:
           status:
             default:
               observedGeneration: -1
-            description: What the operator saw of a cluster.
+            description: Observed state of a cluster.
             properties:
               caNotAfter:
-                description: When the CA's certificate ends.
+                description: When the CA's certificate expires.
                 format: date-time
                 type: string
               caRotation:
-                description: >-
-                  Value of the annotation `postroad.dev/rotate-ca` whose rotation is complete.
-                  Absent during a rotation.
+                description: |-
+                  Value of the annotation `postroad.dev/rotate-ca` whose rotation is complete. Absent during a
+                  rotation.
                 maxLength: 253
                 type: string
               clusterID:
@@ -740,28 +756,28 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: Cause and remedy, for people.
+                      description: Human-readable cause and remedy.
                       maxLength: 32768
                       type: string
                     observedGeneration:
-                      description: Generation of the spec that this speaks of.
+                      description: Generation of the spec that the condition is based on.
                       format: int64
                       minimum: 0.0
                       type: integer
                     reason:
-                      description: Cause as one word, for programs.
+                      description: Machine-readable reason, in one word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: Status of the condition.
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: "Type of the condition: `Ready`, `Accepted`, …"
+                      description: "Type of the condition: `Ready`, `AcceptanceInfo`, …"
                       maxLength: 316
                       minLength: 1
                       type: string
@@ -812,7 +828,7 @@ spec:
                     type: integer
                 type: object
               observedGeneration:
-                description: Generation of the spec that was looked at last.
+                description: Most recently observed generation of the spec.
                 format: int64
                 type: integer
               queue:

@@ -53,7 +53,7 @@ spec:
               clusterRef:
                 default:
                   name: postroad
-                description: The cluster that it belongs to.
+                description: The RelayCluster that this domain belongs to.
                 properties:
                   name:
                     default: postroad
@@ -72,9 +72,10 @@ spec:
                   rule: self == oldSelf
               domain:
                 description: |-
-                  The domain, unique in a cluster. `*.shop.example` is every domain below shop.example that has no declaration of its
-                  own; `*`, for outbound and in the cluster's own namespace only, every domain that nobody else declares. In files Unicode
-                  is taken to its A-label form (RFC 5890). It cannot be changed later.
+                  The domain, unique in a cluster. `*.shop.example` is every domain below shop.example that
+                  has no declaration of its own; `*`, for outbound and in the cluster's own namespace only,
+                  every domain that nobody else declares. In files Unicode is taken to its A-label form
+                  (RFC 5890). It cannot be changed later.
                 maxLength: 253
                 minLength: 1
                 pattern: >-
@@ -90,15 +91,15 @@ spec:
                     default:
                       list: []
                       mode: Any
-                    description: >-
-                      Which of the domain's addresses exist. Mail to others is refused while the
-                      client is connected.
+                    description: |-
+                      Which of the domain's addresses exist. Mail to others is refused while the client is
+                      connected.
                     properties:
                       list:
                         default: []
                         description: |-
-                          With `List`: addresses (`ann@shop.example`), or what stands before the `@` (`ann`). Letter case does not matter, and
-                          `ann` stands for `ann+shop` too. Mail to postmaster is always taken.
+                          With `List`: addresses (`ann@shop.example`) or local parts (`ann`). Matching is
+                          case-insensitive, and `ann` also matches `ann+shop`. Mail to postmaster is always accepted.
                         items:
                           maxLength: 254
                           minLength: 1
@@ -107,7 +108,7 @@ spec:
                         type: array
                       mode:
                         default: Any
-                        description: How the relay knows them.
+                        description: How recipients are validated.
                         enum:
                         - Any
                         - List
@@ -119,7 +120,7 @@ spec:
                       rule: (self.mode == 'List') == (self.list.size() > 0)
                   targets:
                     default: []
-                    description: "Where accepted mail goes; empty: by the domain's MX records."
+                    description: Servers that accepted mail is delivered to. Empty uses the domain's MX records.
                     items:
                       description: A mail server behind this relay.
                       properties:
@@ -139,21 +140,21 @@ spec:
                           type: string
                         port:
                           default: 25
-                          description: TCP port. It must be written with LMTP, which has none of its own.
+                          description: TCP port. Required for LMTP, which has no standard port.
                           maximum: 65535.0
                           minimum: 1.0
                           type: integer
                         protocol:
                           default: SMTP
-                          description: What it speaks.
+                          description: The server's protocol.
                           enum:
                           - SMTP
                           - LMTP
                           type: string
                         serviceRef:
-                          description: >-
-                            A Service of the same namespace. Understood on Kubernetes only; elsewhere an
-                            error that names `host`.
+                          description: |-
+                            A Service of the same namespace. Understood on Kubernetes only; elsewhere an error that
+                            names `host`.
                           properties:
                             name:
                               description: Name of the object.
@@ -165,7 +166,7 @@ spec:
                           type: object
                         tls:
                           default: Opportunistic
-                          description: Whether mail goes there under TLS.
+                          description: TLS policy for this server.
                           enum:
                           - "Off"
                           - Opportunistic
@@ -198,9 +199,9 @@ spec:
                 properties:
                   class:
                     default: default
-                    description: >-
-                      Class of this mail, a DNS label. Mail of different classes to one destination
-                      takes turns; every delivery node takes all classes.
+                    description: |-
+                      Class of this mail, a DNS label. Mail of different classes to one destination takes turns;
+                      every delivery node takes all classes.
                     maxLength: 63
                     minLength: 1
                     pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
@@ -222,11 +223,11 @@ spec:
                         default:
                         - RSA2048
                         - Ed25519
-                        description: >-
-                          Kinds of keys that the operator makes, with `Managed`. Mail is signed with one
+                        description: |-
+                          Algorithms of the keys that the operator generates, with `Managed`. Mail is signed with one
                           key of each.
                         items:
-                          description: A way of signing.
+                          description: A DKIM signature algorithm.
                           enum:
                           - RSA2048
                           - Ed25519
@@ -246,7 +247,7 @@ spec:
                               minLength: 1
                               type: string
                             selector:
-                              description: "Its selector: the record is at `<selector>._domainkey.<domain>`."
+                              description: "The key's selector: the record is at `<selector>._domainkey.<domain>`."
                               maxLength: 63
                               minLength: 1
                               pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
@@ -262,7 +263,7 @@ spec:
                         x-kubernetes-list-type: map
                       mode:
                         default: Managed
-                        description: Whose DKIM keys sign the domain's mail.
+                        description: Source of the DKIM keys that sign the domain's mail.
                         enum:
                         - Managed
                         - Imported
@@ -277,13 +278,15 @@ spec:
                         type: string
                       retireAfterDays:
                         default: 14
-                        description: "How long the record of a key that no longer signs must stay, days: mail that waits in queues is verified with it."
+                        description: |-
+                          How many days a key's record must stay after it stops signing, so that queued mail can still
+                          be verified.
                         maximum: 365.0
                         minimum: 12.0
                         type: integer
                       rotateAfterDays:
                         default: 180
-                        description: "Age at which a made key is followed by the next, days; 0: never."
+                        description: "Age in days at which a generated key is rotated; 0: never."
                         maximum: 3650.0
                         minimum: 0.0
                         type: integer
@@ -292,7 +295,7 @@ spec:
                           rule: self == 0 || self >= 7
                       selectorPrefix:
                         default: pr
-                        description: What selectors of made keys begin with.
+                        description: Prefix of the selectors of generated keys.
                         maxLength: 10
                         pattern: ^[a-z][a-z0-9]{0,9}$
                         type: string
@@ -311,19 +314,19 @@ spec:
                     - message: "keys are written exactly with `mode: Imported`"
                       rule: (self.mode == 'Imported') == (self.keys.size() > 0)
                   limits:
-                    description: >-
-                      How much the clients of all `networks` together may send in an hour; each edge
-                      node has an equal share. Accounts have limits of their own.
+                    description: |-
+                      How much the clients of all `networks` together may send in an hour; each edge node has an
+                      equal share. Accounts have limits of their own.
                     properties:
                       messagesPerHour:
                         default: 0
-                        description: "Messages an hour; 0: no limit."
+                        description: "Messages per hour; 0: no limit."
                         maximum: 4294967295.0
                         minimum: 0.0
                         type: integer
                       recipientsPerHour:
                         default: 0
-                        description: "Recipients an hour; 0: no limit."
+                        description: "Recipients per hour; 0: no limit."
                         maximum: 4294967295.0
                         minimum: 0.0
                         type: integer
@@ -331,8 +334,8 @@ spec:
                   networks:
                     default: []
                     description: |-
-                      Client networks that may send from the domain without a login, as CIDR, never /0. Each must lie inside one of the
-                      cluster's `access.networks`.
+                      Client networks that may send from the domain without a login, as CIDR, never /0. Each must
+                      lie inside one of the cluster's `access.networks`.
                     items:
                       maxLength: 49
                       type: string
@@ -346,12 +349,15 @@ spec:
                         self.all(n, isCIDR(n) && cidr(n).prefixLength() > 0 && cidr(n) ==
                         cidr(n).masked())
                   returnPath:
-                    description: "Sends mail with a signed return path, so that late bounces and complaints become events. Absent: the envelope sender is kept."
+                    description: |-
+                      Sends mail with a signed return path, so that late bounces and complaints become events.
+                      Absent: the envelope sender is kept.
                     properties:
                       domain:
                         description: |-
-                          A domain whose MX record points to this relay, like `bounces.shop.example`. A RelayDomain of the same namespace must declare it or a
-                          domain above it. It is not used while another namespace has a nearer declaration.
+                          A domain whose MX record points to this relay, like `bounces.shop.example`. A RelayDomain of
+                          the same namespace must declare it or a domain above it. It is not used while another
+                          namespace has a nearer declaration.
                         maxLength: 253
                         minLength: 1
                         pattern: ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?(\.[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?)*$
@@ -361,24 +367,25 @@ spec:
                     type: object
                   smartHosts:
                     description: |-
-                      Relays that take the mail from this domain, in order, before those of the DeliveryPool. Mail to domains with declared targets
-                      goes to these. Delivery nodes that are older than this field hold such mail back, but for that of a wildcard, which they send by the
-                      pool's or by MX: upgrade them first.
+                      Smart hosts for mail from this domain, in order. They take precedence over the
+                      DeliveryPool's, but mail to domains with declared targets goes to those targets. Delivery
+                      nodes older than this field defer such mail, except a wildcard's, which they send through
+                      the pool's smart hosts or by MX: upgrade them first.
                     items:
                       description: A relay that takes our outbound mail.
                       properties:
                         auth:
-                          description: "How the relay logs in there. Absent: it does not."
+                          description: "How the relay logs in to this host. Absent: no login."
                           properties:
                             clientCertificate:
-                              description: >-
-                                The certificate by which the host knows this relay, in the place of a login. It
-                                is shown to that host only.
+                              description: |-
+                                A client certificate to authenticate with instead of a login. It is presented only to this
+                                host.
                               properties:
                                 secretName:
                                   description: |-
-                                    A Secret of type kubernetes.io/tls of the same namespace. Without Kubernetes: the directory `secrets/<secretName>` beside the
-                                    resources, with files `tls.crt` and `tls.key`.
+                                    A Secret of type kubernetes.io/tls of the same namespace. Without Kubernetes: the directory
+                                    `secrets/<secretName>` beside the resources, with files `tls.crt` and `tls.key`.
                                   maxLength: 128
                                   minLength: 1
                                   pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
@@ -413,13 +420,15 @@ spec:
                                   type: string
                                 scope:
                                   default: ""
-                                  description: "What the token is asked for, like `https://outlook.office365.com/.default`. Absent: what the provider gives by itself."
+                                  description: |-
+                                    The requested scope, like `https://outlook.office365.com/.default`. Absent: the provider's
+                                    default.
                                   maxLength: 1024
                                   type: string
                                 tokenURL:
-                                  description: >-
-                                    The token endpoint, `https://`. It may be at a private address only with the
-                                    RelayCluster's `access.privateTokenEndpoints`.
+                                  description: |-
+                                    The token endpoint, `https://`. It may be at a private address only with the RelayCluster's
+                                    `access.privateTokenEndpoints`.
                                   maxLength: 2048
                                   pattern: ^https://[^/?#@]+([/?][^#]*)?$
                                   type: string
@@ -437,7 +446,9 @@ spec:
                               pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
                               type: string
                             username:
-                              description: "Name to log in with; with `oauth` the mailbox that mail is sent as. Absent: `username` of the Secret."
+                              description: |-
+                                Name to log in with; with `oauth` the mailbox that mail is sent as. Absent: `username` of
+                                the Secret.
                               maxLength: 254
                               minLength: 1
                               type: string
@@ -469,42 +480,44 @@ spec:
                           type: string
                         limits:
                           description: >-
-                            What the host takes from this relay, from all delivery nodes together. Mail
-                            beyond a limit waits.
+                            Limits for this host across all delivery nodes. Mail over a limit waits in the
+                            queue.
                           properties:
                             connections:
                               description: |-
-                                Open connections of all nodes together; nodes take turns when there are fewer connections than nodes. 0: as many as the pool's
-                                limits allow. Absent: as `provider` has it, else 0.
+                                Open connections of all nodes together; nodes take turns when there are fewer connections
+                                than nodes. 0: as many as the pool's limits allow. Absent: as `provider` has it, else 0.
                               maximum: 10000.0
                               minimum: 0.0
                               type: integer
                             messagesPerHour:
-                              description: "Messages an hour of all nodes together, spread evenly over it. 0 or absent: any number."
+                              description: "Messages per hour across all nodes, spread evenly. 0 or absent: no limit."
                               maximum: 4294967295.0
                               minimum: 0.0
                               type: integer
                             messagesPerMinute:
-                              description: "Messages a minute of all nodes together, spread evenly over it. 0: any number. Absent: as `provider` has it, else 0."
+                              description: |-
+                                Messages per minute across all nodes, spread evenly. 0: no limit. Absent: the default of
+                                `provider`, else 0.
                               maximum: 4294967295.0
                               minimum: 0.0
                               type: integer
                             messagesPerSecond:
-                              description: "Messages a second of all nodes together. 0 or absent: any number."
+                              description: "Messages per second across all nodes. 0 or absent: no limit."
                               maximum: 1000000.0
                               minimum: 0.0
                               type: integer
                             recipientsPerDay:
                               description: |-
-                                Recipients in any 24 hours. The queue counts them, so that a restart forgets none. 0: any number. Absent: as `provider` has it,
-                                else 0.
+                                Recipients in any 24 hours. The queue keeps the count, so it survives restarts. 0: no limit.
+                                Absent: the default of `provider`, else 0.
                               maximum: 4294967295.0
                               minimum: 0.0
                               type: integer
                             recipientsPerMessage:
                               description: |-
-                                Recipients in one transaction; the others follow in further transactions. 0: any number.
-                                Absent: as `provider` has it, else 0.
+                                Recipients per transaction; the rest follow in further transactions. 0: no limit. Absent:
+                                the default of `provider`, else 0.
                               maximum: 4294967295.0
                               minimum: 0.0
                               type: integer
@@ -529,8 +542,9 @@ spec:
                           type: string
                         recipientDomains:
                           description: |-
-                            Recipient domains whose mail goes to this host, as `partner.example` or `*.partner.example`. Their mail goes to no host that does not
-                            name them. Empty: the host takes mail for all domains that no host names.
+                            Recipient domains routed to this host, as `partner.example` or `*.partner.example`. Their
+                            mail goes only to hosts that list them. Empty: the host takes all domains that no host
+                            lists.
                           items:
                             maxLength: 253
                             minLength: 1
@@ -539,9 +553,10 @@ spec:
                           type: array
                         sender:
                           description: |-
-                            The address that all mail to this host is sent from, for providers that take mail from the account's own address only: it replaces
-                            the author's in From and in the envelope, and the author moves to Reply-To. In a RelayDomain it cannot be in another
-                            namespace's domain. Absent: mail is sent as it is.
+                            Sender address for all mail to this host, for providers that accept only the account's own
+                            address. It replaces the address in From and in the envelope, and the author moves to
+                            Reply-To. In a RelayDomain it cannot be in another namespace's domain. Absent: the sender is
+                            unchanged.
                           maxLength: 318
                           minLength: 3
                           pattern: >-
@@ -549,8 +564,8 @@ spec:
                           type: string
                         tls:
                           description: |-
-                            Whether mail goes to a smart host under TLS. Absent: `Required` with `auth`, else `Opportunistic`, for without a login nothing secret
-                            travels but the mail.
+                            TLS policy for a smart host. Absent: `Required` with `auth`, to protect the credentials, else
+                            `Opportunistic`.
                           enum:
                           - Opportunistic
                           - Encrypted
@@ -588,7 +603,7 @@ spec:
                 self.domain != '*' || !has(self.outbound) || self.outbound.dkim.mode !=
                 'Imported'
           status:
-            description: What the operator saw of a domain.
+            description: Observed state of a domain.
             properties:
               activeSelectors:
                 default: []
@@ -600,7 +615,9 @@ spec:
                 type: array
               conditions:
                 default: []
-                description: "Conditions: Ready, Accepted, OwnershipVerified, DKIMReady, DNSReady, CredentialsReady, Programmed."
+                description: |-
+                  Conditions: Ready, Accepted, OwnershipVerified, DKIMReady, DNSReady, CredentialsReady,
+                  Programmed.
                 items:
                   description: One aspect of an object's state, as `metav1.Condition`.
                   properties:
@@ -609,28 +626,28 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: Cause and remedy, for people.
+                      description: Human-readable cause and remedy.
                       maxLength: 32768
                       type: string
                     observedGeneration:
-                      description: Generation of the spec that this speaks of.
+                      description: Generation of the spec that the condition is based on.
                       format: int64
                       minimum: 0.0
                       type: integer
                     reason:
-                      description: Cause as one word, for programs.
+                      description: Machine-readable reason, in one word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: Status of the condition.
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: "Type of the condition: `Ready`, `Accepted`, …"
+                      description: "Type of the condition: `Ready`, `AcceptanceInfo`, …"
                       maxLength: 316
                       minLength: 1
                       type: string
@@ -708,23 +725,23 @@ spec:
                 - purpose
                 x-kubernetes-list-type: map
               inbound:
-                description: "Mail to it is accepted: `spec.inbound` is there."
+                description: "Mail to the domain is accepted: `spec.inbound` is set."
                 type: boolean
               nextRotationTime:
-                description: When the next key is made.
+                description: When the next key is generated.
                 format: date-time
                 type: string
               observedGeneration:
-                description: Generation of the spec that was looked at last.
+                description: Most recently observed generation of the spec.
                 format: int64
                 type: integer
               outbound:
-                description: "Mail from it is accepted: `spec.outbound` is there."
+                description: "Mail from the domain is accepted: `spec.outbound` is set."
                 type: boolean
               ownershipRecord:
-                description: >-
-                  Value of the TXT record at `_postroad-challenge.<domain>` that proves the
-                  ownership of the domain.
+                description: |-
+                  Value of the TXT record at `_postroad-challenge.<domain>` that proves the ownership of the
+                  domain.
                 maxLength: 255
                 type: string
               programmedRevision:

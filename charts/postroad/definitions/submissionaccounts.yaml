@@ -47,7 +47,9 @@ spec:
             description: An application that logs in to send mail, and what it may send.
             properties:
               class:
-                description: "Class of the account's mail, a DNS label. Absent: that of the RelayDomain of its first sender."
+                description: |-
+                  Class of the account's mail, a DNS label. Absent: that of the RelayDomain of its first
+                  sender.
                 maxLength: 63
                 minLength: 1
                 pattern: ^[a-z0-9]([-a-z0-9]*[a-z0-9])?$
@@ -55,7 +57,7 @@ spec:
               clusterRef:
                 default:
                   name: postroad
-                description: The cluster that it belongs to.
+                description: The RelayCluster that this account belongs to.
                 properties:
                   name:
                     default: postroad
@@ -77,13 +79,13 @@ spec:
                 properties:
                   messagesPerHour:
                     default: 0
-                    description: "Messages an hour; 0: no limit."
+                    description: "Messages per hour; 0: no limit."
                     maximum: 4294967295.0
                     minimum: 0.0
                     type: integer
                   recipientsPerHour:
                     default: 0
-                    description: "Recipients an hour; 0: no limit."
+                    description: "Recipients per hour; 0: no limit."
                     maximum: 4294967295.0
                     minimum: 0.0
                     type: integer
@@ -104,9 +106,9 @@ spec:
                     cidr(n).masked())
               secretName:
                 description: |-
-                  The Secret, of the same namespace, that holds `password`; perhaps `username`; and `previousPassword`, which is good too, while
-                  applications change to a new one. Without Kubernetes: the directory `secrets/<secretName>` beside the resources, with files of
-                  these names.
+                  The Secret, in the same namespace, with `password` and optionally `username` and
+                  `previousPassword`, which stays valid while applications switch. Without Kubernetes: the
+                  directory `secrets/<secretName>` beside the resources, with files of these names.
                 maxLength: 128
                 minLength: 1
                 pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
@@ -114,9 +116,10 @@ spec:
               senders:
                 default: []
                 description: |-
-                  What the account may send from, in the envelope and in From: a domain (`shop.example`), all domains below one
-                  (`*.shop.example`), or one address (`ann@shop.example`, which stands for `ann+orders@shop.example` too). Each domain needs a
-                  RelayDomain of the same namespace with `outbound`.
+                  What the account may send from, in the envelope and in From: a domain (`shop.example`), all
+                  domains below one (`*.shop.example`), or one address (`ann@shop.example`, which stands for
+                  `ann+orders@shop.example` too). Each domain needs a RelayDomain of the same namespace with
+                  `outbound`.
                 items:
                   maxLength: 254
                   minLength: 1
@@ -125,8 +128,9 @@ spec:
                 type: array
               serviceAccountName:
                 description: |-
-                  The ServiceAccount, of the same namespace, whose pods log in with their tokens for the audience `postroad`: there is no password then.
-                  Understood on Kubernetes only. A ServiceAccount has one account.
+                  The ServiceAccount, of the same namespace, whose pods log in with their tokens for the
+                  audience `postroad`: there is no password then. Understood on Kubernetes only. A
+                  ServiceAccount has one account.
                 maxLength: 253
                 minLength: 1
                 pattern: ^[a-z0-9]([-a-z0-9.]*[a-z0-9])?$
@@ -140,16 +144,17 @@ spec:
                 type: string
               username:
                 description: |-
-                  Name to log in with, unique in a cluster in any letter case. Behind an `@` stands the namespace or one of its domains. Absent:
-                  `username` of the Secret, and without one `<name>@<namespace>`.
+                  Login name, case-insensitively unique in a cluster. The part after an `@` must be the
+                  namespace or one of its domains. Absent: `username` of the Secret, or else
+                  `<name>@<namespace>`.
                 maxLength: 254
                 minLength: 1
                 pattern: ^[^ \t\r\n]+$
                 type: string
               verifiers:
                 description: |-
-                  What is kept of the password in the place of a Secret, as `postroad account` makes it: enough to check it, and not the password.
-                  Two while it is changed.
+                  Password verifiers from `postroad account`, instead of a Secret. A verifier can check a
+                  password but does not contain it. List two during a password change.
                 items:
                   maxLength: 512
                   minLength: 1
@@ -170,7 +175,7 @@ spec:
             - message: "senders is needed: name the domains or addresses that the account sends from"
               rule: has(self.senders) && self.senders.size() > 0
           status:
-            description: What the operator saw of an account.
+            description: Observed state of an account.
             properties:
               conditions:
                 default: []
@@ -183,28 +188,28 @@ spec:
                       format: date-time
                       type: string
                     message:
-                      description: Cause and remedy, for people.
+                      description: Human-readable cause and remedy.
                       maxLength: 32768
                       type: string
                     observedGeneration:
-                      description: Generation of the spec that this speaks of.
+                      description: Generation of the spec that the condition is based on.
                       format: int64
                       minimum: 0.0
                       type: integer
                     reason:
-                      description: Cause as one word, for programs.
+                      description: Machine-readable reason, in one word.
                       maxLength: 1024
                       minLength: 1
                       type: string
                     status:
-                      description: Whether it holds.
+                      description: Status of the condition.
                       enum:
                       - "True"
                       - "False"
                       - Unknown
                       type: string
                     type:
-                      description: "Type of the condition: `Ready`, `Accepted`, …"
+                      description: "Type of the condition: `Ready`, `AcceptanceInfo`, …"
                       maxLength: 316
                       minLength: 1
                       type: string
@@ -221,7 +226,7 @@ spec:
                 - type
                 x-kubernetes-list-type: map
               observedGeneration:
-                description: Generation of the spec that was looked at last.
+                description: Most recently observed generation of the spec.
                 format: int64
                 type: integer
               programmedRevision:

@@ -14,10 +14,10 @@ pub struct Event {
     pub id: ::core::option::Option<EventId>,
     #[prost(uint64, tag = "2")]
     pub time_ms: u64,
-    /// the number of an events::Kind
+    /// Numeric value of an `events::Kind`.
     #[prost(uint32, tag = "3")]
     pub kind: u32,
-    /// ULID, 16 bytes big endian
+    /// ULID, 16 bytes, big-endian.
     #[prost(bytes = "bytes", tag = "4")]
     pub message: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "5")]
@@ -86,7 +86,7 @@ pub struct EventAttempt {
     pub enhanced: ::prost::alloc::string::String,
     #[prost(string, tag = "7")]
     pub text: ::prost::alloc::string::String,
-    /// the number of an events::Reason; 0: none
+    /// Numeric value of an `events::Reason`, or 0 if none.
     #[prost(uint32, tag = "8")]
     pub reason: u32,
     #[prost(bool, tag = "9")]
@@ -129,13 +129,14 @@ pub struct EventGap {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LogEntry {
-    /// of the state machine that brought the command: who does not know it halts
+    /// The state machine version that introduced the command. A replica that does not support this
+    /// version halts.
     #[prost(uint32, tag = "1")]
     pub version: u32,
-    /// decided by the leader; due times compare only with this
+    /// Set by the leader. Due times are compared only with this clock.
     #[prost(uint64, tag = "2")]
     pub cluster_time_ms: u64,
-    /// cluster time minus wall time; dates the entry's events and changes no row
+    /// Cluster time minus wall time. Used to timestamp the entry's events; it affects no stored row.
     #[prost(sint64, tag = "3")]
     pub clock_offset_ms: i64,
     #[prost(
@@ -172,19 +173,19 @@ pub mod log_entry {
         SetVersion(super::SetVersionCommand),
         #[prost(message, tag = "21")]
         VerifyDigest(super::VerifyDigestCommand),
-        /// since version 4 of the state machine
+        /// Requires state machine version 4.
         #[prost(message, tag = "22")]
         Report(super::ReportCommand),
-        /// since version 5 of the state machine
+        /// Requires state machine version 5.
         #[prost(message, tag = "23")]
         Records(super::RecordsCommand),
-        /// control group only
+        /// Control group only.
         #[prost(message, tag = "40")]
         AnnounceNode(super::AnnounceNodeCommand),
-        /// control group only
+        /// Control group only.
         #[prost(message, tag = "41")]
         CreateCluster(super::CreateClusterCommand),
-        /// control group only, as all that follow
+        /// This and all following commands are for the control group only.
         #[prost(message, tag = "42")]
         AddNode(super::AddNodeCommand),
         #[prost(message, tag = "43")]
@@ -197,18 +198,19 @@ pub mod log_entry {
         Rest(super::RestCommand),
         #[prost(message, tag = "47")]
         EndRest(super::EndRestCommand),
-        /// since version 3 of the state machine
+        /// Requires state machine version 3.
         #[prost(message, tag = "48")]
         PutConfig(super::PutConfigCommand),
-        /// since version 3 of the state machine
+        /// Requires state machine version 3.
         #[prost(message, tag = "49")]
         SetReplicationFactor(super::SetReplicationFactorCommand),
     }
 }
-/// What the edge knows of a message. Carried unchanged from AppendRequest into the log.
+/// A message's envelope and metadata from the edge. Copied unchanged from `AppendRequest` into the
+/// log.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MessageFacts {
-    /// ULID, 16 bytes big endian
+    /// ULID, 16 bytes, big-endian.
     #[prost(bytes = "bytes", tag = "1")]
     pub message: ::prost::bytes::Bytes,
     #[prost(string, tag = "2")]
@@ -217,55 +219,55 @@ pub struct MessageFacts {
     pub class: ::prost::alloc::string::String,
     #[prost(sint32, tag = "4")]
     pub priority: i32,
-    /// empty: the null path
+    /// Empty for the null sender.
     #[prost(string, tag = "5")]
     pub return_path: ::prost::alloc::string::String,
-    /// an item's number is its position
+    /// An item's number is its index in this list.
     #[prost(message, repeated, tag = "6")]
     pub items: ::prost::alloc::vec::Vec<ItemFacts>,
-    /// octets of the body, trace header included
+    /// Size of the body in bytes, including the trace header.
     #[prost(uint64, tag = "7")]
     pub size: u64,
-    /// xxh3-128 of the body, 16 bytes
+    /// XXH3-128 of the body, 16 bytes.
     #[prost(bytes = "bytes", tag = "8")]
     pub digest: ::prost::bytes::Bytes,
-    /// octets of the header block with its empty line
+    /// Size of the header block in bytes, including the blank line.
     #[prost(uint32, tag = "9")]
     pub header_size: u32,
-    /// BODY=8BITMIME was declared
+    /// Whether the client declared `BODY=8BITMIME`.
     #[prost(bool, tag = "10")]
     pub eight_bit: bool,
     #[prost(bool, tag = "11")]
     pub smtputf8: bool,
-    /// 0: the body is this entry's data; else how many BodyChunk entries hold it
+    /// Number of `BodyChunkCommand` entries that hold the body, or 0 if the body is this entry's data.
     #[prost(uint32, tag = "12")]
     pub chunks: u32,
     #[prost(message, optional, tag = "13")]
     pub origin: ::core::option::Option<Origin>,
-    /// W3C traceparent
+    /// W3C `traceparent`.
     #[prost(string, tag = "14")]
     pub trace_context: ::prost::alloc::string::String,
-    /// the edge's wall clock, for people; never compared with a due time
+    /// Arrival time by the edge's wall clock, for display. Never compared with a due time.
     #[prost(uint64, tag = "15")]
     pub arrived_ms: u64,
-    /// The fields below need version 4 of the state machine.
-    ///
-    /// `digest` is then of what follows the head
+    /// If set, `digest` covers only the bytes after the head. Requires state machine version 4.
     #[prost(message, optional, tag = "16")]
     pub head: ::core::option::Option<HeadDigest>,
+    /// Requires state machine version 4.
     #[prost(message, optional, tag = "17")]
     pub dsn: ::core::option::Option<MessageDsn>,
 }
-/// The first octets of the body: the fields that the relay added. Of a body in chunks they are the data of the Append.
+/// Describes the head: the header fields that the relay prepended to the body. For a chunked body,
+/// the head is the data of the `AppendCommand` entry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeadDigest {
     #[prost(uint32, tag = "1")]
     pub size: u32,
-    /// xxh3-128, 16 bytes
+    /// XXH3-128, 16 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub digest: ::prost::bytes::Bytes,
 }
-/// What the sender wants to be told (RFC 3461); texts as they came, in xtext.
+/// The sender's DSN parameters (RFC 3461). Strings are stored as received, in xtext encoding.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MessageDsn {
     #[prost(enumeration = "Returned", tag = "1")]
@@ -279,10 +281,11 @@ pub struct ItemFacts {
     pub destination: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "2")]
     pub recipients: ::prost::alloc::vec::Vec<RecipientFacts>,
-    /// where it is not the message's tenant, class and principal; since version 4
+    /// Set if it differs from the message's tenant, class and principal. Requires state machine
+    /// version 4.
     #[prost(message, optional, tag = "3")]
     pub owner: ::core::option::Option<Owner>,
-    /// not empty: it begins Held, for this reason; since version 4
+    /// If not empty, the item starts on hold for this reason. Requires state machine version 4.
     #[prost(string, tag = "4")]
     pub hold: ::prost::alloc::string::String,
 }
@@ -299,13 +302,13 @@ pub struct Owner {
 pub struct RecipientFacts {
     #[prost(string, tag = "1")]
     pub address: ::prost::alloc::string::String,
-    /// since version 4
+    /// Requires state machine version 4.
     #[prost(message, optional, tag = "2")]
     pub dsn: ::core::option::Option<RecipientDsn>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecipientDsn {
-    /// NOTIFY was given; without it a failure and a delay are told
+    /// Whether `NOTIFY` was given. Without it, failures and delays are reported.
     #[prost(bool, tag = "1")]
     pub notify: bool,
     #[prost(bool, tag = "2")]
@@ -314,19 +317,19 @@ pub struct RecipientDsn {
     pub failure: bool,
     #[prost(bool, tag = "4")]
     pub delay: bool,
-    /// ORCPT
+    /// The `ORCPT` parameter.
     #[prost(string, tag = "5")]
     pub original: ::prost::alloc::string::String,
 }
-/// Who brought it, for events and traces.
+/// Who submitted the message, for events and traces.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Origin {
-    /// header Message-ID, at most 250 octets
+    /// The `Message-ID` header, at most 250 bytes.
     #[prost(string, tag = "1")]
     pub message_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub tag: ::prost::alloc::string::String,
-    /// at most 512 octets
+    /// At most 512 bytes.
     #[prost(string, tag = "3")]
     pub meta: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
@@ -341,7 +344,7 @@ pub struct Origin {
     pub tls_version: ::prost::alloc::string::String,
     #[prost(string, tag = "9")]
     pub tls_cipher: ::prost::alloc::string::String,
-    /// the name of the node that accepted it
+    /// Name of the edge node that accepted the message.
     #[prost(string, tag = "10")]
     pub edge: ::prost::alloc::string::String,
 }
@@ -351,7 +354,7 @@ pub struct AppendCommand {
     pub facts: ::core::option::Option<MessageFacts>,
     #[prost(uint64, tag = "2")]
     pub expires_ms: u64,
-    /// when a delay notice is due; 0: never
+    /// When a delay notification is due, or 0 for never.
     #[prost(uint64, tag = "3")]
     pub notice_ms: u64,
     #[prost(message, repeated, tag = "4")]
@@ -391,22 +394,23 @@ pub struct ItemRef {
 pub struct OpenSessionCommand {
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
-    /// of the delivery process
+    /// Identifies the delivery process.
     #[prost(bytes = "bytes", tag = "2")]
     pub incarnation: ::prost::bytes::Bytes,
-    /// of the kernel
+    /// The kernel's boot ID.
     #[prost(string, tag = "3")]
     pub boot_id: ::prost::alloc::string::String,
-    /// stay leased under the new lease session
+    /// Items past the final dot. They stay leased under the new lease session.
     #[prost(message, repeated, tag = "4")]
     pub past_dot: ::prost::alloc::vec::Vec<ItemRef>,
-    /// released; count no attempt
+    /// Items released without counting an attempt.
     #[prost(message, repeated, tag = "5")]
     pub handed_back: ::prost::alloc::vec::Vec<ItemRef>,
-    /// due time of lost attempts after the first
+    /// Due time for items that have lost an attempt before. After its first lost attempt, an item is
+    /// due immediately.
     #[prost(uint64, tag = "6")]
     pub retry_ms: u64,
-    /// of the request within its process
+    /// Orders the requests of one delivery process.
     #[prost(uint64, tag = "7")]
     pub sequence: u64,
 }
@@ -426,7 +430,7 @@ pub struct GrantBatch {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WindowCommand {
-    /// lease sessions heard of since the last window
+    /// Lease sessions that sent a keepalive since the last window.
     #[prost(uint64, repeated, tag = "1")]
     pub keepalives: ::prost::alloc::vec::Vec<u64>,
     #[prost(message, repeated, tag = "2")]
@@ -450,17 +454,18 @@ pub struct SettleCommand {
 pub struct SettleItem {
     #[prost(message, optional, tag = "1")]
     pub item: ::core::option::Option<ItemRef>,
-    /// Raft index of the grant
+    /// Raft index of the lease grant.
     #[prost(uint64, tag = "2")]
     pub token: u64,
     #[prost(uint64, tag = "3")]
     pub session: u64,
-    /// handed back unattempted
+    /// Whether the item is released without an attempt.
     #[prost(bool, tag = "4")]
     pub release: bool,
     #[prost(message, repeated, tag = "5")]
     pub results: ::prost::alloc::vec::Vec<RecipientResult>,
-    /// decided by the leader: when the rest is due again; 0: the rest fails, its report is below
+    /// When the remaining recipients are due again, as decided by the leader. 0 if none remain or
+    /// `give_up` is set. With `give_up`, they fail and `reports` holds the bounce.
     #[prost(uint64, tag = "6")]
     pub retry_ms: u64,
     #[prost(message, repeated, tag = "7")]
@@ -470,25 +475,25 @@ pub struct SettleItem {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecipientResult {
-    /// position in the item
+    /// Index of the recipient within the item.
     #[prost(uint32, tag = "1")]
     pub recipient: u32,
     #[prost(enumeration = "Verdict", tag = "2")]
     pub verdict: i32,
-    /// reply code, 0: no reply
+    /// SMTP reply code, or 0 if there was no reply.
     #[prost(uint32, tag = "3")]
     pub code: u32,
-    /// "5.1.1"
+    /// Enhanced status code, such as `5.1.1`.
     #[prost(string, tag = "4")]
     pub enhanced: ::prost::alloc::string::String,
-    /// cut at 512 octets
+    /// Truncated to 512 bytes.
     #[prost(string, tag = "5")]
     pub text: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub remote_host: ::prost::alloc::string::String,
     #[prost(string, tag = "7")]
     pub remote_address: ::prost::alloc::string::String,
-    /// version and how it was verified
+    /// The TLS version and how the server was verified.
     #[prost(string, tag = "8")]
     pub tls: ::prost::alloc::string::String,
     #[prost(uint32, tag = "9")]
@@ -497,55 +502,57 @@ pub struct RecipientResult {
     pub total_ms: u32,
     #[prost(string, repeated, tag = "11")]
     pub dkim_selectors: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// no host took a session, so none was offered the message: not counted as the recipient's attempt
+    /// No host accepted a session, so the message was never offered. This does not count as an attempt
+    /// for the recipient.
     #[prost(bool, tag = "12")]
     pub never_reached: bool,
-    /// the connection was lost after the final dot
+    /// The connection was lost after the final dot.
     #[prost(bool, tag = "13")]
     pub ambiguous: bool,
-    /// the next hop took the sender's wishes with the message, and tells of the success
+    /// The next hop accepted the DSN parameters with the message, so it reports success to the sender.
     #[prost(bool, tag = "14")]
     pub dsn_passed: bool,
-    /// The fields below serve only events and are not stored in rows, so they need no version of the state machine.
+    /// Whether the host is a smart host rather than the recipient's own server.
     ///
-    /// the host is a smart host, not the recipient's own
+    /// This field and those below are used only for events and are not stored in rows, so they need no
+    /// new state machine version.
     #[prost(bool, tag = "15")]
     pub smart_host: bool,
-    /// the number of an events::Reason; 0: none
+    /// Numeric value of an `events::Reason`, or 0 if none.
     #[prost(uint32, tag = "16")]
     pub reason: u32,
-    /// not sent, because the recipient is on the suppression list
+    /// Not sent, because the recipient is on the suppression list.
     #[prost(bool, tag = "17")]
     pub suppressed: bool,
 }
-/// A report is a message of its own, made by the leader, in the same shard as the message that it is about.
+/// A DSN. The leader creates it as a separate message, in the same shard as the original message.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportFacts {
     #[prost(message, optional, tag = "1")]
     pub facts: ::core::option::Option<MessageFacts>,
-    /// of its body in this entry's data
+    /// Offset of the DSN's body in this entry's data.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
     #[prost(uint64, tag = "3")]
     pub expires_ms: u64,
 }
-/// A notice or an expiry of a Waiting item.
+/// Sends a delay notification for a waiting item, or expires the item.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ItemTimerCommand {
     #[prost(message, optional, tag = "1")]
     pub item: ::core::option::Option<ItemRef>,
-    /// else: a delay notice
+    /// True to expire the item, false for a delay notification.
     #[prost(bool, tag = "2")]
     pub expire: bool,
     #[prost(message, repeated, tag = "3")]
     pub reports: ::prost::alloc::vec::Vec<ReportFacts>,
 }
-/// The sender of a message hears what became of recipients, in one report for all of them.
+/// Sends a message's sender one DSN that covers several recipients.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReportCommand {
     #[prost(bytes = "bytes", tag = "1")]
     pub message: ::prost::bytes::Bytes,
-    /// they are late; else they have ended
+    /// True for a delay notification, false for final results.
     #[prost(bool, tag = "2")]
     pub delayed: bool,
     #[prost(message, repeated, tag = "3")]
@@ -557,7 +564,7 @@ pub struct ReportCommand {
 pub struct ReportedItem {
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// of a late item none: all of them are
+    /// Recipient indices. Empty for a delay notification, which covers all of them.
     #[prost(uint32, repeated, tag = "2")]
     pub recipients: ::prost::alloc::vec::Vec<u32>,
 }
@@ -572,12 +579,13 @@ pub struct AdminCommand {
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
 }
-/// Writes that take effect together or not at all. Each such entry, also an empty one, removes some expired records.
+/// An atomic batch of record writes. Every such entry, even an empty one, also removes some expired
+/// records.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecordsCommand {
     #[prost(message, repeated, tag = "1")]
     pub writes: ::prost::alloc::vec::Vec<RecordWrite>,
-    /// late bounces and complaints
+    /// Late bounces and complaints.
     #[prost(message, repeated, tag = "2")]
     pub events: ::prost::alloc::vec::Vec<Event>,
 }
@@ -585,13 +593,13 @@ pub struct RecordsCommand {
 pub struct RecordWrite {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    /// absent: delete the record
+    /// If absent, the record is deleted.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub value: ::core::option::Option<::prost::bytes::Bytes>,
-    /// the revision that the record must have; 0: it must be absent
+    /// The revision that the record must have. 0 means that it must not exist.
     #[prost(uint64, optional, tag = "3")]
     pub expected: ::core::option::Option<u64>,
-    /// cluster time; 0: never
+    /// In cluster time, or 0 for never.
     #[prost(uint64, tag = "4")]
     pub expires_ms: u64,
 }
@@ -602,16 +610,16 @@ pub struct NoteCommand {
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
 }
-/// From the next entry on the state machine behaves as this version.
+/// Activates a state machine version, starting with the next entry.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetVersionCommand {
     #[prost(uint32, tag = "1")]
     pub version: u32,
 }
-/// Every replica digests the same rows at this entry.
+/// Makes every replica compute a digest of the same rows at this entry.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VerifyDigestCommand {
-    /// table and key of the first row; empty: the first of all
+    /// Table and key of the first row. Empty to start at the beginning.
     #[prost(bytes = "bytes", tag = "1")]
     pub from: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "2")]
@@ -625,11 +633,11 @@ pub struct CreateClusterCommand {
     pub shards: u32,
     #[prost(uint32, tag = "3")]
     pub replication_factor: u32,
-    /// each may announce itself once, in any order
+    /// Each node may announce itself once, in any order.
     #[prost(uint64, repeated, tag = "4")]
     pub initial_nodes: ::prost::alloc::vec::Vec<u64>,
 }
-/// The members of a Raft group, by peer id: kept beside the applied index.
+/// The members of a Raft group, by peer ID. Stored with the applied index.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MembersRow {
     #[prost(uint64, repeated, tag = "1")]
@@ -643,20 +651,20 @@ pub struct MembersRow {
     #[prost(bool, tag = "5")]
     pub auto_leave: bool,
 }
-/// The control group's state: one row of the metadata store.
+/// The control group's state, stored as one row of the metadata store.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ControlStateRow {
-    /// initial_nodes: those that did not announce themselves yet
+    /// Its `initial_nodes` lists only the nodes that have not announced themselves yet.
     #[prost(message, optional, tag = "1")]
     pub cluster: ::core::option::Option<CreateClusterCommand>,
     #[prost(message, repeated, tag = "2")]
     pub nodes: ::prost::alloc::vec::Vec<AnnounceNodeCommand>,
     #[prost(uint64, tag = "3")]
     pub highest_node: u64,
-    /// added, not heard of yet
+    /// Nodes that were added but have not made contact yet.
     #[prost(uint64, repeated, tag = "4")]
     pub joining: ::prost::alloc::vec::Vec<u64>,
-    /// removed, not gone yet
+    /// Nodes whose removal is in progress.
     #[prost(uint64, repeated, tag = "5")]
     pub leaving: ::prost::alloc::vec::Vec<u64>,
     #[prost(message, repeated, tag = "6")]
@@ -667,34 +675,34 @@ pub struct ControlStateRow {
     pub placed: ::prost::alloc::vec::Vec<PlacedRow>,
     #[prost(uint64, tag = "9")]
     pub placement_version: u64,
-    /// the nodes that every group's log began with
+    /// The nodes that every group's log started with.
     #[prost(uint64, repeated, tag = "10")]
     pub first_nodes: ::prost::alloc::vec::Vec<u64>,
-    /// version in force; 0 stands for the first
+    /// The active version. 0 means the first version.
     #[prost(uint32, tag = "11")]
     pub state_machine: u32,
-    /// copies that every group's log began with; 0: as many as now
+    /// The replication factor that every group's log started with. 0 means the current factor.
     #[prost(uint32, tag = "12")]
     pub first_factor: u32,
 }
-/// Where a group shall be.
+/// The desired placement of a group's replicas.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlacementRow {
     #[prost(uint32, tag = "1")]
     pub group: u32,
     #[prost(uint64, tag = "2")]
     pub version: u64,
-    /// Raft peer ids
+    /// Raft peer IDs.
     #[prost(uint64, repeated, tag = "3")]
     pub voters: ::prost::alloc::vec::Vec<u64>,
-    /// the node that should lead
+    /// The preferred leader's node ID.
     #[prost(uint64, tag = "4")]
     pub leader: u64,
-    /// peers of earlier placements that may still be members
+    /// Peers from earlier placements that may still be members.
     #[prost(uint64, repeated, tag = "5")]
     pub before: ::prost::alloc::vec::Vec<u64>,
 }
-/// How often a group was placed on a node.
+/// How many times a group has been placed on a node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlacedRow {
     #[prost(uint32, tag = "1")]
@@ -729,15 +737,15 @@ pub struct ForgetNodeCommand {
 pub struct PlaceCommand {
     #[prost(uint32, tag = "1")]
     pub group: u32,
-    /// of the placement that the decision saw
+    /// The placement version that this decision is based on.
     #[prost(uint64, tag = "2")]
     pub version: u64,
-    /// node ids
+    /// Node IDs.
     #[prost(uint64, repeated, tag = "3")]
     pub voters: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint64, tag = "4")]
     pub leader: u64,
-    /// the members were exactly those of the placement before
+    /// Whether the group's members exactly matched the previous placement.
     #[prost(bool, tag = "5")]
     pub settled: bool,
 }
@@ -745,10 +753,10 @@ pub struct PlaceCommand {
 pub struct RestCommand {
     #[prost(uint64, tag = "1")]
     pub node: u64,
-    /// random, of the process that rests
+    /// Random ID of the process that should not lead.
     #[prost(uint64, tag = "2")]
     pub process: u64,
-    /// by the leader's wall clock
+    /// By the leader's wall clock.
     #[prost(uint64, tag = "3")]
     pub until_ms: u64,
 }
@@ -774,63 +782,64 @@ pub struct AnnounceNodeCommand {
     pub client_address: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
     pub zone: ::prost::alloc::string::String,
-    /// what it shares with others that fail with it; since version 4 of the state machine
+    /// Identifies the node's machine. Nodes on one machine fail together. Requires state machine
+    /// version 4.
     #[prost(string, tag = "6")]
     pub machine: ::prost::alloc::string::String,
 }
-/// One declared thing as nodes get it. The queue keeps the body unread.
+/// One resource, in the form that nodes receive. The queue does not parse the body.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfigDocument {
-    /// Kind/namespace/name
+    /// `Kind/namespace/name`.
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub generation: u64,
     #[prost(enumeration = "ConfigAudience", tag = "3")]
     pub audience: i32,
-    /// of the body
+    /// SHA-256 of the body.
     #[prost(bytes = "bytes", tag = "4")]
     pub sha256: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "5")]
     pub body: ::prost::bytes::Bytes,
 }
-/// A writer's change: all of it or nothing.
+/// An atomic configuration change by one writer.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PutConfigCommand {
     #[prost(string, tag = "1")]
     pub writer: ::prost::alloc::string::String,
-    /// revision of this writer's last accepted Put; 0: there was none
+    /// Revision of this writer's last accepted Put, or 0 if none.
     #[prost(uint64, tag = "2")]
     pub expected: u64,
     #[prost(message, repeated, tag = "3")]
     pub upserts: ::prost::alloc::vec::Vec<ConfigDocument>,
     #[prost(string, repeated, tag = "4")]
     pub deletes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// this writer's other documents go: those that no Put of it named since `since`
+    /// Deletes this writer's documents that none of its Puts has named, starting at revision `since`.
     #[prost(bool, tag = "5")]
     pub complete: bool,
-    /// with complete: revision of the first Put of this set; 0: this one is all of it
+    /// With `complete`, the revision of the first Put in the series, or 0 if this is the only one.
     #[prost(uint64, tag = "6")]
     pub since: u64,
-    /// SHA-256 of the above, set by the leader: a Put that comes twice is known by it
+    /// SHA-256 of the fields above, set by the leader. Used to detect a repeated Put.
     #[prost(bytes = "bytes", tag = "7")]
     pub digest: ::prost::bytes::Bytes,
 }
-/// A document and whose it is: a row of the control group.
+/// A document and its writer, stored as a row of the control group.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfigRow {
     #[prost(message, optional, tag = "1")]
     pub document: ::core::option::Option<ConfigDocument>,
     #[prost(string, tag = "2")]
     pub writer: ::prost::alloc::string::String,
-    /// of its last change
+    /// Revision of the document's last change.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
-    /// revision of the last Put that named it
+    /// Revision of the last Put that named the document.
     #[prost(uint64, tag = "4")]
     pub named: u64,
 }
-/// A writer's last accepted Put: a row of the control group.
+/// A writer's last accepted Put, stored as a row of the control group.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfigWriterRow {
     #[prost(uint64, tag = "1")]
@@ -973,10 +982,10 @@ impl ConfigAudience {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchTopologyRequest {
-    /// of the asking node
+    /// Name of the calling node.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// newest version that its program knows; 0: 3
+    /// Newest version that the caller supports. 0 means 3.
     #[prost(uint32, tag = "2")]
     pub state_machine: u32,
 }
@@ -986,31 +995,32 @@ pub struct Topology {
     pub cluster_id: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "2")]
     pub shards: u32,
-    /// the wall time that the queue nodes agree on; 0: unknown
+    /// The wall time that the queue nodes agree on, or 0 if unknown.
     #[prost(uint64, tag = "3")]
     pub cluster_time_ms: u64,
     #[prost(message, repeated, tag = "4")]
     pub groups: ::prost::alloc::vec::Vec<GroupLeader>,
     #[prost(message, repeated, tag = "5")]
     pub nodes: ::prost::alloc::vec::Vec<NodeAddress>,
-    /// version in force, as far as edges and delivery nodes may use it; 0: 3
+    /// The active version that edge and delivery nodes may use. 0 means 3.
     #[prost(uint32, tag = "6")]
     pub state_machine: u32,
-    /// cluster_time_ms comes from a present leader, so it also counts if it went back
+    /// Whether `cluster_time_ms` comes from a current leader. If so, it is valid even if it went
+    /// backwards.
     #[prost(bool, tag = "7")]
     pub time_is_current: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GroupLeader {
-    /// 0: control; shard s is group s + 1
+    /// 0 is the control group. Shard `s` is group `s + 1`.
     #[prost(uint32, tag = "1")]
     pub group: u32,
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// 0: none known
+    /// 0 if unknown.
     #[prost(uint64, tag = "3")]
     pub leader_node: u64,
-    /// client address
+    /// The leader's client address.
     #[prost(string, tag = "4")]
     pub leader_address: ::prost::alloc::string::String,
 }
@@ -1021,7 +1031,8 @@ pub struct NodeAddress {
     #[prost(string, tag = "2")]
     pub client_address: ::prost::alloc::string::String,
 }
-/// At most 32 requests or 1 MiB, whichever comes first; one request alone may be larger by its framing.
+/// Holds at most 32 requests and at most 1 MiB. A single request may exceed 1 MiB by its framing
+/// overhead.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AppendFrame {
     #[prost(message, repeated, tag = "1")]
@@ -1029,7 +1040,7 @@ pub struct AppendFrame {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AppendRequest {
-    /// unique on this stream
+    /// Request ID, unique on this stream.
     #[prost(uint64, tag = "1")]
     pub request: u64,
     #[prost(uint32, tag = "2")]
@@ -1053,7 +1064,7 @@ pub mod append_request {
 pub struct AppendMessage {
     #[prost(message, optional, tag = "1")]
     pub facts: ::core::option::Option<MessageFacts>,
-    /// empty when facts.chunks > 0, but for the head
+    /// If `facts.chunks > 0`, holds only the head, if there is one.
     #[prost(bytes = "bytes", tag = "2")]
     pub body: ::prost::bytes::Bytes,
 }
@@ -1061,15 +1072,15 @@ pub struct AppendMessage {
 pub struct AppendChunk {
     #[prost(bytes = "bytes", tag = "1")]
     pub message: ::prost::bytes::Bytes,
-    /// from 0
+    /// Starts at 0.
     #[prost(uint32, tag = "2")]
     pub seq: u32,
-    /// at most 1 MiB
+    /// At most 1 MiB.
     #[prost(bytes = "bytes", tag = "3")]
     pub data: ::prost::bytes::Bytes,
 }
-/// No more chunks of this message come, and no AppendMessage: what is there of it makes room for others. The answer is
-/// UPLOAD_GONE. A message that was appended is not touched.
+/// Abandons a chunked upload and frees its space. No further chunks and no `AppendMessage` follow.
+/// The answer is `UPLOAD_GONE`. A message that was already appended is not affected.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppendAbandon {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1086,7 +1097,7 @@ pub struct AppendAnswer {
     pub request: u64,
     #[prost(enumeration = "AppendOutcome", tag = "2")]
     pub outcome: i32,
-    /// with NOT_LEADER, when known
+    /// Set on `NOT_LEADER`, if known.
     #[prost(string, tag = "3")]
     pub leader_address: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
@@ -1106,7 +1117,7 @@ pub struct LeaseRequest {
 pub mod lease_request {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum What {
-        /// the first on a stream
+        /// The first request on a stream.
         #[prost(message, tag = "1")]
         Hello(super::LeaseHello),
         #[prost(message, tag = "2")]
@@ -1125,7 +1136,7 @@ pub mod lease_request {
         Extend(super::ExtendItems),
         #[prost(message, tag = "9")]
         Retry(super::RetryItems),
-        /// an older queue node ignores it
+        /// Older queue nodes ignore it.
         #[prost(message, tag = "10")]
         Limited(super::LimitedItems),
     }
@@ -1134,27 +1145,30 @@ pub mod lease_request {
 pub struct LeaseHello {
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
-    /// new for each process: 8 octets of its kernel's uptime in ns, big endian, so that a later process compares greater; 8 random
+    /// Identifies the process: 8 bytes of kernel uptime in ns, then 8 random bytes. The uptime is
+    /// big-endian, so that a later process compares greater.
     #[prost(bytes = "bytes", tag = "2")]
     pub incarnation: ::prost::bytes::Bytes,
-    /// /proc/sys/kernel/random/boot_id
+    /// From `/proc/sys/kernel/random/boot_id`.
     #[prost(string, tag = "3")]
     pub boot_id: ::prost::alloc::string::String,
-    /// newest version that the node's program knows; 0: 3
+    /// Newest version that the node supports. 0 means 3.
     #[prost(uint32, tag = "4")]
     pub state_machine: u32,
 }
-/// A new lease session on one shard. The journal's results are settled first on the Settle stream.
+/// Opens a lease session on one shard. The node first settles the results in its journal, on the
+/// `Settle` stream.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OpenSession {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
     #[prost(message, repeated, tag = "2")]
     pub holding: ::prost::alloc::vec::Vec<HeldItem>,
-    /// rises with each OpenSession of a process; the answer names it, and the node takes only that of its last
+    /// Increases with each `OpenSession` of a process. The answer echoes it, and the node accepts only
+    /// the answer to its latest request.
     #[prost(uint64, tag = "3")]
     pub sequence: u64,
-    /// id of the message that the node's previous process crashed on; empty: none is known
+    /// ID of the message that crashed the node's previous process. Empty if none is known.
     #[prost(bytes = "bytes", tag = "4")]
     pub crashed_on: ::prost::bytes::Bytes,
 }
@@ -1167,7 +1181,7 @@ pub struct HeldItem {
     #[prost(bool, tag = "3")]
     pub past_dot: bool,
 }
-/// The same lease session on a new stream (after a change of leader, or a broken connection).
+/// Resumes a lease session on a new stream, after a leader change or a broken connection.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Reattach {
     #[prost(uint32, tag = "1")]
@@ -1177,18 +1191,19 @@ pub struct Reattach {
     #[prost(message, repeated, tag = "3")]
     pub holding: ::prost::alloc::vec::Vec<HeldItem>,
 }
-/// Adds to what the queue node may hand out on this stream, over all its shards.
+/// Flow control: increases how much the queue node may lease on this stream, across all its shards.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Credit {
     #[prost(uint32, tag = "1")]
     pub items: u32,
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// empty: all
+    /// Empty for all classes.
     #[prost(string, repeated, tag = "3")]
     pub classes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// How many unsettled items of a destination this node wants from each shard, of each tenant and class (20 until it says otherwise).
+/// Sets how many unsettled items of a destination this node wants per shard, tenant and class. The
+/// default is 20.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DestinationWindow {
     #[prost(string, tag = "1")]
@@ -1200,16 +1215,18 @@ pub struct DestinationWindow {
 pub struct DestinationBusy {
     #[prost(string, tag = "1")]
     pub destination: ::prost::alloc::string::String,
-    /// 0: not any more
+    /// How long the destination is busy. 0 means that it is no longer busy.
     #[prost(uint32, tag = "2")]
     pub for_ms: u32,
-    /// its hosts are there, and want no mail now: what was not offered to them was not tried
+    /// The hosts are reachable but accept no mail now. Items that were not offered to them do not
+    /// count as attempted.
     #[prost(bool, tag = "3")]
     pub answers: bool,
-    /// why, for people; an older node does not say
+    /// Human-readable reason. Older nodes leave it empty.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
-    /// only this part of the destination's mail; an older queue node takes it for all
+    /// If set, only this part of the destination's mail is affected. Older queue nodes apply the
+    /// request to all of it.
     #[prost(message, optional, tag = "5")]
     pub lane: ::core::option::Option<LaneRef>,
 }
@@ -1241,8 +1258,8 @@ pub struct ExtendItems {
     #[prost(message, repeated, tag = "3")]
     pub items: ::prost::alloc::vec::Vec<HeldItem>,
 }
-/// What waited for something of this relay's own, such as a password, which is there now: due at once. Only items that wait, or
-/// are still leased to the asking node, change.
+/// Makes items due immediately, because a local prerequisite that they waited for, such as a
+/// password, is now available. Only affects items that are waiting or still leased to the caller.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RetryItems {
     #[prost(uint32, tag = "1")]
@@ -1250,8 +1267,8 @@ pub struct RetryItems {
     #[prost(message, repeated, tag = "2")]
     pub items: ::prost::alloc::vec::Vec<ItemRef>,
 }
-/// The leased items, of all shards, that wait at this node for a limit. It replaces the previous list of the stream, and only
-/// changes how the queue shows them.
+/// The leased items, across all shards, that are waiting for a limit on this node. Replaces the
+/// stream's previous list. Only affects how the queue displays the items.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LimitedItems {
     #[prost(message, repeated, tag = "1")]
@@ -1259,7 +1276,7 @@ pub struct LimitedItems {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LimitedGroup {
-    /// for people
+    /// Human-readable description of the limit.
     #[prost(string, tag = "1")]
     pub limit: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "2")]
@@ -1297,10 +1314,10 @@ pub mod lease_event {
         NotLeader(super::NotLeader),
         #[prost(message, tag = "9")]
         NotOpened(super::SessionNotOpened),
-        /// a node that does not know it goes on as before
+        /// Older delivery nodes ignore it.
         #[prost(message, tag = "10")]
         TryNow(super::TryNow),
-        /// the same
+        /// Older delivery nodes ignore it.
         #[prost(message, tag = "11")]
         Withdraw(super::Withdraw),
     }
@@ -1311,23 +1328,23 @@ pub struct SessionOpened {
     pub session: u64,
     #[prost(uint32, tag = "2")]
     pub ttl_ms: u32,
-    /// items past the dot, with their tokens under the new lease session
+    /// Items past the final dot, with their tokens under the new lease session.
     #[prost(message, repeated, tag = "3")]
     pub kept: ::prost::alloc::vec::Vec<HeldItem>,
-    /// of the OpenSession
+    /// `sequence` of the `OpenSession` request.
     #[prost(uint64, tag = "4")]
     pub sequence: u64,
-    /// as in KeptAlive
+    /// As in `KeptAlive`.
     #[prost(uint32, tag = "5")]
     pub delivery_nodes: u32,
 }
-/// The OpenSession came to nothing, or nobody knows, or a later one of the same node was there before: ask again, with a
-/// later sequence.
+/// The `OpenSession` request failed, has an unknown outcome, or was superseded by a later one from
+/// the same node. Retry with a higher sequence number.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SessionNotOpened {
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
-    /// when another node leads now
+    /// Set if another node is now the leader.
     #[prost(string, tag = "2")]
     pub leader_address: ::prost::alloc::string::String,
 }
@@ -1339,29 +1356,29 @@ pub struct Handout {
     pub token: u64,
     #[prost(uint64, tag = "3")]
     pub session: u64,
-    /// cluster time
+    /// In cluster time.
     #[prost(uint64, tag = "4")]
     pub deadline_ms: u64,
     #[prost(uint64, tag = "5")]
     pub cluster_time_ms: u64,
-    /// in which a host was offered the message, before this one
+    /// Earlier attempts in which the message was offered to a host.
     #[prost(uint32, tag = "6")]
     pub attempts: u32,
     #[prost(message, optional, tag = "7")]
     pub message: ::core::option::Option<HandoutMessage>,
-    /// those still open
+    /// The pending recipients.
     #[prost(message, repeated, tag = "8")]
     pub recipients: ::prost::alloc::vec::Vec<HandoutRecipient>,
-    /// empty when the message is larger than 1 MiB: use Fetch
+    /// Empty if the message is larger than 1 MiB. Use `Fetch` to read it.
     #[prost(bytes = "bytes", tag = "9")]
     pub body: ::prost::bytes::Bytes,
-    /// attempts since the last of those in which no host took a session
+    /// Consecutive attempts in which no host accepted a session.
     #[prost(uint32, tag = "10")]
     pub unreached: u32,
-    /// items of the destination that wait on this shard, if any of them is due; else 0
+    /// Number of the destination's items waiting on this shard, or 0 if none of them is due.
     #[prost(uint64, tag = "11")]
     pub backlog: u64,
-    /// consecutive leases of the item that ended without a result
+    /// Consecutive leases of the item that ended without a result.
     #[prost(uint32, tag = "12")]
     pub lost_attempts: u32,
 }
@@ -1389,13 +1406,14 @@ pub struct HandoutMessage {
     pub trace_context: ::prost::alloc::string::String,
     #[prost(uint64, tag = "11")]
     pub arrived_ms: u64,
-    /// who brought it had a right to send for the tenant; anybody may bring mail to an inbound domain
+    /// Whether the submitter was authorized to send for the tenant. Mail to an inbound domain needs no
+    /// authorization.
     #[prost(bool, tag = "12")]
     pub has_principal: bool,
-    /// the queue wrote it itself: a delivery report
+    /// Whether this is a DSN that the queue generated.
     #[prost(bool, tag = "13")]
     pub is_report: bool,
-    /// as in MessageFacts
+    /// As in `MessageFacts`.
     #[prost(message, optional, tag = "14")]
     pub head: ::core::option::Option<HeadDigest>,
     #[prost(message, optional, tag = "15")]
@@ -1416,7 +1434,7 @@ pub struct KeptAlive {
     pub session: u64,
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
-    /// that have a lease session on this shard; 0: an older node does not say
+    /// Number of delivery nodes with a lease session on this shard. Older nodes send 0.
     #[prost(uint32, tag = "3")]
     pub delivery_nodes: u32,
 }
@@ -1427,14 +1445,16 @@ pub struct SessionEnded {
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
 }
-/// A person wants the mail of these destinations tried now: pauses after failed connections are over. One that a host itself
-/// asked for stays, and the node says DestinationBusy of it again.
+/// An administrator requested an immediate retry for these destinations. This ends any backoff after
+/// failed connections. A pause that the host requested stays, and the node reports it again with
+/// `DestinationBusy`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TryNow {
     #[prost(string, repeated, tag = "1")]
     pub destinations: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// The item was held or dropped. The node releases this grant unless its transaction has begun.
+/// The item was put on hold or dropped. The node releases the lease unless its SMTP transaction has
+/// started.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Withdraw {
     #[prost(message, optional, tag = "1")]
@@ -1501,7 +1521,7 @@ pub struct FetchRequest {
     #[prost(uint32, tag = "4")]
     pub length: u32,
 }
-/// Empty data without not_leader: the body is gone.
+/// If `data` is empty and `not_leader` is absent, the body no longer exists.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchResponse {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1511,13 +1531,13 @@ pub struct FetchResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReserveRecipientsRequest {
-    /// names an account at a smart host: 1 to 64 letters and digits
+    /// Identifies an account at a smart host: 1 to 64 letters and digits.
     #[prost(string, tag = "1")]
     pub account: ::prost::alloc::string::String,
-    /// recipients that the smart host takes of it in any 24 hours
+    /// Recipients that the smart host allows the account in any 24 hours.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
-    /// what is not used within an hour counts as used
+    /// Recipients to reserve. Any not used within an hour still count as used.
     #[prost(uint32, tag = "3")]
     pub wanted: u32,
 }
@@ -1525,14 +1545,14 @@ pub struct ReserveRecipientsRequest {
 pub struct ReserveRecipientsResponse {
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
-    /// at most `wanted`
+    /// At most `wanted`.
     #[prost(uint32, tag = "2")]
     pub granted: u32,
-    /// with none granted: when to ask again, since 1970
+    /// If none were granted, the Unix time at which to retry.
     #[prost(uint64, tag = "3")]
     pub more_at_ms: u64,
 }
-/// What is kept of an account.
+/// The stored quota usage of one account.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ReservedRecipients {
     #[prost(message, repeated, tag = "1")]
@@ -1540,7 +1560,7 @@ pub struct ReservedRecipients {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReservedHour {
-    /// since 1970
+    /// Hours since the Unix epoch.
     #[prost(uint64, tag = "1")]
     pub hour: u64,
     #[prost(uint32, tag = "2")]
@@ -1560,7 +1580,7 @@ pub enum AppendOutcome {
     Stale = 8,
     UploadGone = 9,
     ChunkStored = 10,
-    /// the request breaks the protocol; text says how
+    /// The request violates the protocol. `text` has the details.
     Invalid = 11,
 }
 impl AppendOutcome {
@@ -1667,7 +1687,7 @@ pub struct NodeStatus {
 pub struct GroupStatus {
     #[prost(uint32, tag = "1")]
     pub group: u32,
-    /// Leader, Follower, Candidate, PreCandidate, Stopped
+    /// `Leader`, `Follower`, `Candidate`, `PreCandidate` or `Stopped`.
     #[prost(string, tag = "2")]
     pub role: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
@@ -1684,15 +1704,15 @@ pub struct GroupStatus {
     pub applied: u64,
     #[prost(uint64, tag = "9")]
     pub durable_applied: u64,
-    /// on the leader
+    /// Set only on the leader.
     #[prost(message, repeated, tag = "10")]
     pub progress: ::prost::alloc::vec::Vec<ReplicaProgress>,
-    /// node ids
+    /// Node IDs.
     #[prost(uint64, repeated, tag = "11")]
     pub voters: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint64, repeated, tag = "12")]
     pub learners: ::prost::alloc::vec::Vec<u64>,
-    /// not empty: a joint configuration, and these are its old voters
+    /// The old voters during a joint configuration, otherwise empty.
     #[prost(uint64, repeated, tag = "13")]
     pub outgoing: ::prost::alloc::vec::Vec<u64>,
 }
@@ -1702,7 +1722,7 @@ pub struct ReplicaProgress {
     pub node: u64,
     #[prost(uint64, tag = "2")]
     pub matched: u64,
-    /// Probe, Replicate, Snapshot, "needs snapshot"
+    /// `Probe`, `Replicate`, `Snapshot` or `needs snapshot`.
     #[prost(string, tag = "3")]
     pub state: ::prost::alloc::string::String,
     #[prost(bool, tag = "4")]
@@ -1718,16 +1738,16 @@ pub struct DiskStatus {
     pub free_segments: u64,
     #[prost(bool, tag = "4")]
     pub full: bool,
-    /// not empty: why this replica node stopped for good
+    /// Why this node stopped permanently. Empty if it has not.
     #[prost(string, tag = "5")]
     pub stopped: ::prost::alloc::string::String,
-    /// of the log's segments: in bodies that are still needed
+    /// Bytes in log segments that hold bodies still in use.
     #[prost(uint64, tag = "6")]
     pub live_bytes: u64,
-    /// the rest of them; what is collected, and given back
+    /// All other bytes in log segments. Garbage collection frees them.
     #[prost(uint64, tag = "7")]
     pub dead_bytes: u64,
-    /// of both: in segments that are being collected now
+    /// Live and dead bytes in segments being garbage collected.
     #[prost(uint64, tag = "8")]
     pub collecting_bytes: u64,
 }
@@ -1735,10 +1755,10 @@ pub struct DiskStatus {
 pub struct SummaryRequest {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// destinations, at most 1,000; 0: as many
+    /// Maximum number of destinations, up to 1,000. 0 means 1,000.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
-    /// the first destination; empty: from the beginning
+    /// First destination to return. Empty to start at the beginning.
     #[prost(string, tag = "3")]
     pub from: ::prost::alloc::string::String,
 }
@@ -1754,15 +1774,15 @@ pub struct SummaryResponse {
     pub leased: u64,
     #[prost(uint64, tag = "5")]
     pub held: u64,
-    /// in the order of their names
+    /// Sorted by name.
     #[prost(message, repeated, tag = "6")]
     pub destinations: ::prost::alloc::vec::Vec<DestinationSummary>,
     #[prost(uint64, tag = "7")]
     pub cluster_time_ms: u64,
-    /// give it as `from`; empty: this was the last page
+    /// Pass as `from` to get the next page. Empty on the last page.
     #[prost(string, tag = "8")]
     pub next: ::prost::alloc::string::String,
-    /// a tenant's summary: all numbers count this page only, and `limit` does not apply
+    /// Set in a tenant's summary. All counts then cover this page only, and `limit` does not apply.
     #[prost(bool, tag = "9")]
     pub partial: bool,
 }
@@ -1777,7 +1797,7 @@ pub struct DestinationSummary {
     #[prost(uint64, tag = "4")]
     pub held: u64,
 }
-/// Empty filters match all.
+/// Selects queue items. An empty field matches everything.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ItemFilter {
     #[prost(bytes = "bytes", tag = "1")]
@@ -1790,13 +1810,13 @@ pub struct ItemFilter {
     pub destination: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
     pub tenant: ::prost::alloc::string::String,
-    /// Waiting, Leased, Held
+    /// `Waiting`, `Leased` or `Held`.
     #[prost(string, tag = "6")]
     pub state: ::prost::alloc::string::String,
-    /// came at this time or before; 0: whenever
+    /// Matches items that arrived at or before this time. 0 matches all. Older nodes ignore it.
     #[prost(uint64, tag = "7")]
     pub arrived_until_ms: u64,
-    /// expires at this time or before; 0: whenever. An older node looks at neither of the two
+    /// Matches items that expire at or before this time. 0 matches all. Older nodes ignore it.
     #[prost(uint64, tag = "8")]
     pub expires_until_ms: u64,
 }
@@ -1808,7 +1828,7 @@ pub struct ListRequest {
     pub filter: ::core::option::Option<ItemFilter>,
     #[prost(message, optional, tag = "3")]
     pub after: ::core::option::Option<ItemRef>,
-    /// 0: 1,000
+    /// 0 means 1,000.
     #[prost(uint32, tag = "4")]
     pub limit: u32,
 }
@@ -1820,7 +1840,7 @@ pub struct ListResponse {
     pub items: ::prost::alloc::vec::Vec<ItemSummary>,
     #[prost(bool, tag = "3")]
     pub more: bool,
-    /// give it as `after`; set when there is more
+    /// Pass as `after` to get the next page. Set if `more` is true.
     #[prost(message, optional, tag = "4")]
     pub next: ::core::option::Option<ItemRef>,
 }
@@ -1846,30 +1866,32 @@ pub struct ItemSummary {
     pub due_ms: u64,
     #[prost(uint64, tag = "10")]
     pub expires_ms: u64,
-    /// in which a host was offered the message
+    /// Attempts in which the message was offered to a host.
     #[prost(uint32, tag = "11")]
     pub attempts: u32,
-    /// the last deferral's reply, or why it is held
+    /// The reply of the last deferral, or why the item is on hold.
     #[prost(string, tag = "12")]
     pub reason: ::prost::alloc::string::String,
-    /// at most 10 that wait still; the one that was looked for is among them
+    /// Up to 10 pending recipients, including the one that was searched for.
     #[prost(string, repeated, tag = "13")]
     pub recipients: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// attempts since the last of those in which no host took a session
+    /// Consecutive attempts in which no host accepted a session.
     #[prost(uint32, tag = "14")]
     pub unreached: u32,
-    /// all that wait still; 0: the queue node is older and does not say
+    /// Number of pending recipients. Older queue nodes send 0.
     #[prost(uint32, tag = "15")]
     pub recipient_count: u32,
-    /// the delivery node that has it, while it is Leased
+    /// The delivery node that holds the lease, if any.
     #[prost(string, tag = "16")]
     pub node: ::prost::alloc::string::String,
-    /// while it waits: why every delivery node leaves its hosts alone; empty: one does not
+    /// For a waiting item, why all delivery nodes are backing off from its hosts. Empty if at least
+    /// one node is not.
     #[prost(string, tag = "17")]
     pub paused: ::prost::alloc::string::String,
     #[prost(uint64, tag = "18")]
     pub paused_until_ms: u64,
-    /// the limit that it waits for. Such an item is Waiting even while `node` has it
+    /// The limit that the item is waiting for. Such an item is shown as `Waiting` even while `node`
+    /// holds its lease.
     #[prost(string, tag = "19")]
     pub limit: ::prost::alloc::string::String,
 }
@@ -1892,7 +1914,7 @@ pub struct ShowResponse {
     pub origin: ::core::option::Option<Origin>,
     #[prost(message, repeated, tag = "5")]
     pub recipients: ::prost::alloc::vec::Vec<ShownRecipient>,
-    /// the final state, when it is remembered but gone
+    /// The final state, if the message has left the queue but its ID is still remembered.
     #[prost(string, tag = "6")]
     pub finished: ::prost::alloc::string::String,
 }
@@ -1913,10 +1935,10 @@ pub struct ReadContentRequest {
     pub shard: u32,
     #[prost(bytes = "bytes", tag = "2")]
     pub message: ::prost::bytes::Bytes,
-    /// bytes
+    /// In bytes.
     #[prost(uint64, tag = "3")]
     pub offset: u64,
-    /// who reads, for the log
+    /// Who is reading, for the log.
     #[prost(string, tag = "4")]
     pub actor: ::prost::alloc::string::String,
 }
@@ -1924,10 +1946,10 @@ pub struct ReadContentRequest {
 pub struct ReadContentResponse {
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
-    /// empty: the caller has no such message in the queue, or the offset is past its end
+    /// Empty if the queue has no such message for the caller, or if the offset is past its end.
     #[prost(bytes = "bytes", tag = "2")]
     pub data: ::prost::bytes::Bytes,
-    /// of the whole message, bytes
+    /// Size of the whole message, in bytes.
     #[prost(uint64, tag = "3")]
     pub size: u64,
 }
@@ -1950,12 +1972,13 @@ pub struct ActResponse {
     pub not_leader: ::core::option::Option<NotLeader>,
     #[prost(uint32, tag = "2")]
     pub done: u32,
-    /// Leased now: the mark acts at settle or release; a retry leaves no mark
+    /// Number of items that are currently leased. The action takes effect when they are settled or
+    /// released, except for a retry, which is not recorded.
     #[prost(uint32, tag = "3")]
     pub marked: u32,
     #[prost(uint32, tag = "4")]
     pub missing: u32,
-    /// those counted in `marked`; an older queue node lists none
+    /// The items counted in `marked`. Older queue nodes send none.
     #[prost(message, repeated, tag = "5")]
     pub marked_items: ::prost::alloc::vec::Vec<ItemRef>,
 }
@@ -1973,10 +1996,10 @@ pub struct MembersResponse {
     pub nodes: ::prost::alloc::vec::Vec<MemberNode>,
     #[prost(message, repeated, tag = "5")]
     pub groups: ::prost::alloc::vec::Vec<MemberGroup>,
-    /// steps until all is where it should be
+    /// Steps remaining until placement has converged.
     #[prost(uint32, tag = "6")]
     pub moves_left: u32,
-    /// the next node needs an id above
+    /// The next node needs a higher ID than this.
     #[prost(uint64, tag = "7")]
     pub highest_node: u64,
 }
@@ -1990,28 +2013,28 @@ pub struct MemberNode {
     pub client_address: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub zone: ::prost::alloc::string::String,
-    /// Joining, Ready, Silent, Leaving
+    /// `Joining`, `Ready`, `Silent` or `Leaving`.
     #[prost(string, tag = "5")]
     pub state: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub version: ::prost::alloc::string::String,
-    /// replicas that it holds, control group included
+    /// Number of replicas on the node, including the control group's.
     #[prost(uint32, tag = "7")]
     pub groups: u32,
     #[prost(uint32, tag = "8")]
     pub leads: u32,
-    /// since it was heard of
+    /// Time since the last contact with the node.
     #[prost(uint64, tag = "9")]
     pub silent_ms: u64,
     #[prost(bool, tag = "10")]
     pub full: bool,
-    /// for how long it should not lead
+    /// Remaining time during which the node should not lead any group.
     #[prost(uint64, tag = "11")]
     pub rests_ms: u64,
-    /// why it cannot be reached, or does not listen
+    /// Why the node is unreachable or rejects placement orders.
     #[prost(string, tag = "12")]
     pub trouble: ::prost::alloc::string::String,
-    /// as placement knows it; empty: unknown
+    /// The node's machine, as used for placement. Empty if unknown.
     #[prost(string, tag = "13")]
     pub machine: ::prost::alloc::string::String,
 }
@@ -2019,24 +2042,24 @@ pub struct MemberNode {
 pub struct MemberGroup {
     #[prost(uint32, tag = "1")]
     pub group: u32,
-    /// 0: nobody says that it leads
+    /// 0 if no node reports being the leader.
     #[prost(uint64, tag = "2")]
     pub leader_node: u64,
     #[prost(uint64, tag = "3")]
     pub term: u64,
-    /// node ids
+    /// Node IDs.
     #[prost(uint64, repeated, tag = "4")]
     pub voters: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint64, repeated, tag = "5")]
     pub learners: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint64, repeated, tag = "6")]
     pub outgoing: ::prost::alloc::vec::Vec<u64>,
-    /// where it shall be
+    /// The nodes that should hold the group's replicas.
     #[prost(uint64, repeated, tag = "7")]
     pub placed: ::prost::alloc::vec::Vec<u64>,
     #[prost(uint64, tag = "8")]
     pub preferred_leader: u64,
-    /// entries that the furthest behind of its voters lacks
+    /// Number of entries by which the slowest voter lags.
     #[prost(uint64, tag = "9")]
     pub lag: u64,
 }
@@ -2046,7 +2069,7 @@ pub struct AddNodeRequest {
     pub node: u64,
     #[prost(string, tag = "2")]
     pub peer_address: ::prost::alloc::string::String,
-    /// may be empty: the node says it itself
+    /// May be empty, because the node announces it itself.
     #[prost(string, tag = "3")]
     pub client_address: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
@@ -2059,13 +2082,13 @@ pub struct RemoveNodeRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveLeadersRequest {
-    /// that should not lead for ten minutes, or until its process starts anew
+    /// This node should not lead any group for ten minutes, or until its process restarts.
     #[prost(uint64, tag = "1")]
     pub node: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetReplicationFactorRequest {
-    /// copies of every group: 1, 3 or 5
+    /// Replicas per group: 1, 3 or 5.
     #[prost(uint32, tag = "1")]
     pub replication_factor: u32,
 }
@@ -2078,23 +2101,23 @@ pub struct UpgradeRequest {
 pub struct ChangeMembersResponse {
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
-    /// not empty: nothing was changed, and why
+    /// Why the request was rejected. If set, nothing was changed.
     #[prost(string, tag = "2")]
     pub refusal: ::prost::alloc::string::String,
-    /// what was changed, for a person
+    /// Human-readable description of the change.
     #[prost(string, tag = "3")]
     pub done: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum UpgradeAction {
-    /// only asks
+    /// Only reports the status.
     Unspecified = 0,
-    /// no new version comes into force: the way back to an older program stays open
+    /// Activates no new version, so that a downgrade stays possible.
     Hold = 1,
-    /// it comes into force as soon as every node knows it
+    /// Activates the new version as soon as every node supports it.
     Finish = 2,
-    /// neither: it comes an hour after every node knows it
+    /// Restores the default: the new version is activated an hour after every node supports it.
     Resume = 3,
 }
 impl UpgradeAction {
@@ -2132,29 +2155,29 @@ pub struct PutConfigResponse {
     pub not_leader: ::core::option::Option<NotLeader>,
     #[prost(enumeration = "PutConfigOutcome", tag = "2")]
     pub outcome: i32,
-    /// of this writer: the new one, or with CONFLICT the one that is
+    /// This writer's new revision, or its current one on `CONFLICT`.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
-    /// of a refusal, for a person
+    /// Human-readable reason for a rejection.
     #[prost(string, tag = "4")]
     pub text: ::prost::alloc::string::String,
-    /// with OWNED: the first such
+    /// On `OWNED`, the first key that belongs to another writer.
     #[prost(string, tag = "5")]
     pub key: ::prost::alloc::string::String,
-    /// with OWNED: its writer
+    /// On `OWNED`, the writer that owns `key`.
     #[prost(string, tag = "6")]
     pub owner: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchConfigRequest {
-    /// of the asking node: under it the node acknowledges
+    /// Name of the calling node. It uses the same name in `AckConfig`.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// the last revision that the asking node has whole; 0: none
+    /// Last revision that the caller has received in full, or 0 if none.
     #[prost(uint64, tag = "2")]
     pub from: u64,
 }
-/// The first frame with events begins with `begin`. A frame with not_leader ends the stream.
+/// The first event of a stream is `begin`. A frame with `not_leader` ends the stream.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfigFrame {
     #[prost(message, optional, tag = "1")]
@@ -2175,17 +2198,18 @@ pub mod config_event {
         Begin(super::ConfigBegin),
         #[prost(message, tag = "2")]
         Upsert(super::ConfigDocument),
-        /// a key
+        /// Key of the deleted document.
         #[prost(string, tag = "3")]
         Delete(::prost::alloc::string::String),
-        /// all of this revision was told; again every 5 s
+        /// The revision has been sent in full. Repeated every 5 s.
         #[prost(message, tag = "4")]
         Synced(super::ConfigSynced),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfigBegin {
-    /// all documents follow: what is not among them before the next Synced is gone. Else: only what changed
+    /// If true, all documents follow, and any document not sent before the next `ConfigSynced` has
+    /// been deleted. If false, only changes follow.
     #[prost(bool, tag = "1")]
     pub whole: bool,
 }
@@ -2193,37 +2217,38 @@ pub struct ConfigBegin {
 pub struct ConfigSynced {
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// edge nodes that watch; 0: an older node does not say
+    /// Number of edge nodes that are watching. Older nodes send 0.
     #[prost(uint32, tag = "2")]
     pub edges: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AckConfigRequest {
-    /// as in WatchConfigRequest
+    /// As in `WatchConfigRequest`.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// in effect at this node
+    /// The revision in effect on this node.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
     #[prost(message, repeated, tag = "3")]
     pub rejected: ::prost::alloc::vec::Vec<RejectedDocument>,
-    /// SHA-256 of the CA bundle in use
+    /// SHA-256 of the CA bundle in use.
     #[prost(bytes = "bytes", tag = "4")]
     pub ca_hash: ::prost::bytes::Bytes,
-    /// it goes by this directory, and not by what is declared here
+    /// If set, the node reads its configuration from this directory instead of the control group.
     #[prost(string, tag = "5")]
     pub files: ::prost::alloc::string::String,
-    /// 1: domain suppression, access limits; 2: CA bundles and more; older programs send 0
+    /// The node's `FEATURE_LEVEL`. Level 1 adds domain suppression and access limits, and level 2 adds
+    /// CA bundles and more. Older releases send 0.
     #[prost(uint32, tag = "6")]
     pub feature_level: u32,
-    /// with `files`: the namespaces of its RelayDomains
+    /// With `files`, the namespaces of the RelayDomains in that directory.
     #[prost(string, repeated, tag = "7")]
     pub tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// A document that a node cannot use; its former state stays in effect there.
+/// A document that a node cannot use. Its previous version stays in effect on that node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RejectedDocument {
-    /// or the absolute path of a directory that the node reads
+    /// The document's key, or the absolute path of a directory that the node reads.
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -2233,16 +2258,16 @@ pub struct RejectedDocument {
 pub struct AckConfigResponse {
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
-    /// no stream of this name is open here: the node opens one, and acknowledges again
+    /// No watch is open here under this name. The node must open one and acknowledge again.
     #[prost(bool, tag = "2")]
     pub unknown: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfigStatusRequest {
-    /// documents behind this key; empty: from the first
+    /// Lists documents after this key. Empty to start at the beginning.
     #[prost(string, tag = "1")]
     pub after: ::prost::alloc::string::String,
-    /// documents, at most 1,000
+    /// Maximum number of documents, up to 1,000.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
 }
@@ -2250,20 +2275,20 @@ pub struct ConfigStatusRequest {
 pub struct ConfigStatusResponse {
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
-    /// of the whole
+    /// Revision of the whole configuration.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
     #[prost(message, repeated, tag = "3")]
     pub writers: ::prost::alloc::vec::Vec<ConfigWriter>,
-    /// by key, without bodies
+    /// Sorted by key, without bodies.
     #[prost(message, repeated, tag = "4")]
     pub documents: ::prost::alloc::vec::Vec<ConfigListed>,
     #[prost(bool, tag = "5")]
     pub more: bool,
-    /// that watch now
+    /// The nodes that are currently watching.
     #[prost(message, repeated, tag = "6")]
     pub nodes: ::prost::alloc::vec::Vec<ConfigNode>,
-    /// with a RelayDomain here or in a node's `files`; older leaders send none
+    /// Tenants that have a RelayDomain here or in a node's `files`. Older leaders send none.
     #[prost(string, repeated, tag = "7")]
     pub tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -2271,7 +2296,7 @@ pub struct ConfigStatusResponse {
 pub struct ConfigWriter {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// of its last accepted Put
+    /// Revision of the writer's last accepted Put.
     #[prost(uint64, tag = "2")]
     pub revision: u64,
     #[prost(uint32, tag = "3")]
@@ -2291,7 +2316,7 @@ pub struct ConfigListed {
     pub sha256: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "6")]
     pub size: u32,
-    /// of its last change
+    /// Revision of the document's last change.
     #[prost(uint64, tag = "7")]
     pub revision: u64,
 }
@@ -2301,23 +2326,23 @@ pub struct ConfigNode {
     pub role: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
-    /// 0: nothing yet
+    /// Last revision that the node acknowledged, or 0 if none.
     #[prost(uint64, tag = "3")]
     pub acknowledged: u64,
     #[prost(message, repeated, tag = "4")]
     pub rejected: ::prost::alloc::vec::Vec<RejectedDocument>,
     #[prost(bytes = "bytes", tag = "5")]
     pub ca_hash: ::prost::bytes::Bytes,
-    /// as in AckConfigRequest
+    /// As in `AckConfigRequest`.
     #[prost(string, tag = "6")]
     pub files: ::prost::alloc::string::String,
-    /// as in AckConfigRequest; older leaders send 0
+    /// As in `AckConfigRequest`. Older leaders send 0.
     #[prost(uint32, tag = "7")]
     pub feature_level: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TenantResourcesRequest {
-    /// continue after this key; empty: from the first
+    /// Lists resources after this key. Empty to start at the beginning.
     #[prost(string, tag = "1")]
     pub after: ::prost::alloc::string::String,
 }
@@ -2325,7 +2350,7 @@ pub struct TenantResourcesRequest {
 pub struct TenantResourcesResponse {
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
-    /// sorted by key
+    /// Sorted by key.
     #[prost(message, repeated, tag = "2")]
     pub resources: ::prost::alloc::vec::Vec<TenantResource>,
     #[prost(bool, tag = "3")]
@@ -2333,10 +2358,11 @@ pub struct TenantResourcesResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TenantResource {
-    /// Kind/namespace/name
+    /// `Kind/namespace/name`.
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
-    /// a domain's, or an account's without its verifiers; empty for other kinds
+    /// The document of a domain, or of an account without its password verifiers. Empty for other
+    /// kinds.
     #[prost(bytes = "bytes", tag = "2")]
     pub body: ::prost::bytes::Bytes,
 }
@@ -2345,15 +2371,15 @@ pub struct TenantResource {
 pub enum PutConfigOutcome {
     Unspecified = 0,
     Accepted = 1,
-    /// `expected` is not this writer's last revision: somebody else wrote as this writer
+    /// `expected` is not this writer's last revision: another client wrote under the same name.
     Conflict = 2,
-    /// a key belongs to another writer
+    /// A key belongs to another writer.
     Owned = 3,
-    /// of this Put, or of the whole configuration
+    /// This Put or the whole configuration is too large.
     TooLarge = 4,
-    /// the request breaks the protocol
+    /// The request violates the protocol.
     Invalid = 5,
-    /// some queue node's program does not know documents yet: upgrade it
+    /// A queue node does not support documents yet. Upgrade it.
     NotYet = 6,
 }
 impl PutConfigOutcome {
@@ -2386,7 +2412,7 @@ impl PutConfigOutcome {
         }
     }
 }
-/// See events::Filter.
+/// See `events::Filter`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EventFilter {
     #[prost(bytes = "bytes", optional, tag = "1")]
@@ -2430,10 +2456,10 @@ pub struct ReadEventsRequest {
     pub filter: ::core::option::Option<EventFilter>,
     #[prost(uint64, tag = "3")]
     pub limit: u64,
-    /// how long to wait for a first event
+    /// How long to wait for the first event.
     #[prost(uint64, tag = "4")]
     pub wait_ms: u64,
-    /// a node that gave up its replica may answer from the history that it still has
+    /// Allows a node that no longer has a replica to answer from its remaining history.
     #[prost(bool, tag = "5")]
     pub any_copy: bool,
 }
@@ -2453,7 +2479,7 @@ pub struct SeekEventsRequest {
     #[prost(uint64, tag = "2")]
     pub time_ms: u64,
 }
-/// See events::ReportQuery.
+/// See `events::ReportQuery`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportQuery {
     #[prost(string, repeated, tag = "1")]
@@ -2477,7 +2503,7 @@ pub struct ReportRequest {
     pub shards: ::prost::alloc::vec::Vec<u32>,
     #[prost(message, optional, tag = "2")]
     pub query: ::core::option::Option<ReportQuery>,
-    /// see events::Part
+    /// See `events::DomainPartition`.
     #[prost(uint32, tag = "3")]
     pub part_depth: u32,
     #[prost(uint32, tag = "4")]
@@ -2485,11 +2511,11 @@ pub struct ReportRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportResponse {
-    /// an encoded events::Table
+    /// An encoded `events::Table`.
     #[prost(bytes = "bytes", tag = "1")]
     pub table: ::prost::bytes::Bytes,
 }
-/// Raft indexes, both inclusive.
+/// An inclusive range of Raft indexes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EntryRange {
     #[prost(uint64, tag = "1")]
@@ -2501,7 +2527,7 @@ pub struct EntryRange {
 pub struct CoverageRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CoverageResponse {
-    /// those of which this node has a replica
+    /// The shards that have a replica on this node.
     #[prost(message, repeated, tag = "1")]
     pub shards: ::prost::alloc::vec::Vec<ShardCoverage>,
 }
@@ -2523,23 +2549,23 @@ pub struct ExportEventsRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportEventsResponse {
-    /// in the format of the crate `history`; empty if the node has none of the range
+    /// Encoded by the `history` crate. Empty if the node has no events in the range.
     #[prost(bytes = "bytes", tag = "1")]
     pub events: ::prost::bytes::Bytes,
-    /// where to continue
+    /// The index at which to continue.
     #[prost(uint64, optional, tag = "2")]
     pub next_index: ::core::option::Option<u64>,
-    /// entries up to this one were applied by a version that kept no history
+    /// Entries up to this index were applied by a release that kept no history.
     #[prost(uint64, tag = "3")]
     pub start_index: u64,
 }
-/// What all nodes together may use of one provider, smart host, tenant or pool. 0: no limit.
+/// The cluster-wide limits of one provider, smart host, tenant or pool. 0 means unlimited.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SharedLimit {
-    /// "provider gmail", "tenant shop"; equal keys share their counts
+    /// For example `provider gmail` or `tenant shop`. Limits with the same key share their counters.
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
-    /// where it is set, for people
+    /// The configuration field that sets the limit, for display.
     #[prost(string, tag = "2")]
     pub field: ::prost::alloc::string::String,
     #[prost(uint32, tag = "3")]
@@ -2550,7 +2576,7 @@ pub struct SharedLimit {
     pub per_minute: u32,
     #[prost(uint32, tag = "6")]
     pub per_hour: u32,
-    /// of a tenant or a pool: its mail goes to hosts that have nothing to do with each other
+    /// Whether this is a tenant's or pool's limit, which spans unrelated hosts.
     #[prost(bool, tag = "7")]
     pub is_wide: bool,
 }
@@ -2558,95 +2584,96 @@ pub struct SharedLimit {
 pub struct ShareReport {
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
-    /// rises with each report of a stream, from 1
+    /// Starts at 1 and increases with each report on a stream.
     #[prost(uint64, tag = "2")]
     pub sequence: u64,
-    /// number of the last answer that the node obeys
+    /// `number` of the last answer that the node has applied.
     #[prost(uint64, tag = "3")]
     pub seen: u64,
     #[prost(message, repeated, tag = "4")]
     pub sites: ::prost::alloc::vec::Vec<SiteDemand>,
-    /// since the last report
+    /// Signals since the last report.
     #[prost(message, repeated, tag = "5")]
     pub signals: ::prost::alloc::vec::Vec<ProviderSignal>,
-    /// once on each stream: what the former leader had learned
+    /// The throttles learned by the previous leader. Sent once per stream.
     #[prost(message, repeated, tag = "6")]
     pub remembered: ::prost::alloc::vec::Vec<Throttle>,
     #[prost(message, repeated, tag = "7")]
     pub explanations: ::prost::alloc::vec::Vec<NodeExplanation>,
 }
-/// One next hop of one node.
+/// One node's demand for one next hop.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SiteDemand {
-    /// the node's own number for it
+    /// Node-local ID of the next hop.
     #[prost(uint64, tag = "1")]
     pub site: u64,
-    /// "gmail", or a host's name with "#" and a hash; equal ones are slowed down together
+    /// A name such as `gmail`, or a host name followed by `#` and a hash. Next hops with the same
+    /// provider are throttled together.
     #[prost(string, tag = "2")]
     pub provider: ::prost::alloc::string::String,
-    /// the provider's connections begin few and grow with success
+    /// Whether to start with few connections and add more as deliveries succeed.
     #[prost(bool, tag = "3")]
     pub slow_start: bool,
     #[prost(message, repeated, tag = "4")]
     pub limits: ::prost::alloc::vec::Vec<SharedLimit>,
-    /// connections, from before they are dialed until they are closed
+    /// Connections, counted from before they are dialed until they are closed.
     #[prost(uint32, tag = "5")]
     pub open: u32,
-    /// connections that it has work for
+    /// Connections that the node has work for.
     #[prost(uint32, tag = "6")]
     pub wanted: u32,
-    /// open ones that could begin a message at once
+    /// Open connections that could start a message immediately.
     #[prost(uint32, tag = "7")]
     pub idle: u32,
-    /// open ones that the host has greeted
+    /// Open connections that have received the host's greeting.
     #[prost(uint32, tag = "8")]
     pub standing: u32,
-    /// messages that the host took since the last report
+    /// Messages that the host accepted since the last report.
     #[prost(uint32, tag = "9")]
     pub accepted: u32,
     #[prost(message, repeated, tag = "10")]
     pub flows: ::prost::alloc::vec::Vec<FlowDemand>,
 }
-/// One tenant's mail for that next hop.
+/// One tenant's demand for a next hop.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FlowDemand {
     #[prost(string, tag = "1")]
     pub tenant: ::prost::alloc::string::String,
     #[prost(uint32, tag = "2")]
     pub weight: u32,
-    /// the tenant's own
+    /// The tenant's own limit.
     #[prost(message, optional, tag = "3")]
     pub limit: ::core::option::Option<SharedLimit>,
-    /// messages in hand that have not begun
+    /// Messages on this node whose transaction has not started.
     #[prost(uint32, tag = "4")]
     pub waiting: u32,
-    /// of the next one
+    /// Priority of the next message.
     #[prost(sint32, tag = "5")]
     pub priority: i32,
-    /// of the next one
+    /// Arrival time of the next message.
     #[prost(uint64, tag = "6")]
     pub arrived_ms: u64,
-    /// permits since the last report whose message the host has answered
+    /// Permits since the last report whose message got a reply from the host.
     #[prost(uint32, tag = "7")]
     pub used: u32,
-    /// permits since the last report that were not used
+    /// Permits returned unused since the last report.
     #[prost(uint32, tag = "8")]
     pub returned: u32,
-    /// used permits whose transaction has not ended
+    /// Used permits whose transaction is still in progress.
     #[prost(uint32, tag = "9")]
     pub running: u32,
-    /// each message needs a permit
+    /// Whether each message needs a permit.
     #[prost(bool, tag = "10")]
     pub metered: bool,
 }
-/// A reply in which a provider asks for patience.
+/// A throttling reply from a provider.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProviderSignal {
     #[prost(string, tag = "1")]
     pub provider: ::prost::alloc::string::String,
     #[prost(enumeration = "SignalKind", tag = "2")]
     pub kind: i32,
-    /// a pause of this tenant only; empty: of all
+    /// The tenant to pause. Empty for all tenants.
     #[prost(string, tag = "3")]
     pub tenant: ::prost::alloc::string::String,
     #[prost(uint32, tag = "4")]
@@ -2655,22 +2682,22 @@ pub struct ProviderSignal {
     pub rule: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub reply: ::prost::alloc::string::String,
-    /// messages that the provider took from this node in the last ten seconds
+    /// Messages that the provider accepted from this node in the last ten seconds.
     #[prost(uint32, tag = "7")]
     pub accepted: u32,
 }
-/// What a provider's replies have taught. It ends by itself.
+/// A temporary pause or rate limit learned from a provider's replies. It expires automatically.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Throttle {
     #[prost(string, tag = "1")]
     pub provider: ::prost::alloc::string::String,
-    /// empty: all
+    /// Empty for all tenants.
     #[prost(string, tag = "2")]
     pub tenant: ::prost::alloc::string::String,
-    /// what is left of a pause
+    /// Remaining duration of the pause.
     #[prost(uint32, tag = "3")]
     pub paused_ms: u32,
-    /// 0: no rate was learned
+    /// The learned rate, or 0 if none.
     #[prost(uint32, tag = "4")]
     pub per_hour: u32,
     #[prost(string, tag = "5")]
@@ -2680,18 +2707,19 @@ pub struct Throttle {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ShareAnswer {
-    /// the stream ends
+    /// If set, the stream ends.
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
-    /// rises with each answer of a stream, from 1
+    /// Starts at 1 and increases with each answer on a stream.
     #[prost(uint64, tag = "2")]
     pub number: u64,
-    /// the shares hold for two seconds from when this report was sent; 0: there are none yet
+    /// Identifies a report. The shares are valid for two seconds from when that report was sent. 0 if
+    /// there are no shares yet.
     #[prost(uint64, tag = "3")]
     pub sequence: u64,
     #[prost(message, repeated, tag = "4")]
     pub sites: ::prost::alloc::vec::Vec<SiteShare>,
-    /// in the first answer, and when they have changed
+    /// Set in the first answer and after each change.
     #[prost(message, optional, tag = "5")]
     pub restrictions: ::core::option::Option<Restrictions>,
     #[prost(message, repeated, tag = "6")]
@@ -2705,11 +2733,11 @@ pub struct SiteShare {
     pub connections: u32,
     #[prost(message, repeated, tag = "3")]
     pub permits: ::prost::alloc::vec::Vec<Permits>,
-    /// what keeps further mail waiting; absent: nothing
+    /// What is delaying further mail. Absent if nothing is.
     #[prost(message, optional, tag = "4")]
     pub binding: ::core::option::Option<Constraint>,
 }
-/// Each lets one message of the tenant begin. They add to those of earlier answers.
+/// Each permit lets the tenant start one message. Permits add to those from earlier answers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Permits {
     #[prost(string, tag = "1")]
@@ -2724,17 +2752,17 @@ pub struct Restrictions {
     #[prost(message, repeated, tag = "2")]
     pub pauses: ::prost::alloc::vec::Vec<ManualPause>,
 }
-/// A person's pause of the mail that matches all fields that are not empty.
+/// A pause set by an administrator. It applies to mail that matches all non-empty fields.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ManualPause {
-    /// a provider's name, or a recipient domain
+    /// A provider name or a recipient domain.
     #[prost(string, tag = "1")]
     pub provider: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub tenant: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub class: ::prost::alloc::string::String,
-    /// since 1970; 0: until it is resumed
+    /// Unix time at which the pause ends, or 0 to pause until resumed.
     #[prost(uint64, tag = "4")]
     pub until_ms: u64,
     #[prost(string, tag = "5")]
@@ -2742,7 +2770,7 @@ pub struct ManualPause {
     #[prost(string, tag = "6")]
     pub reason: ::prost::alloc::string::String,
 }
-/// The body of the document that keeps them.
+/// Body of the document that stores the manual pauses.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ManualPauses {
     #[prost(message, repeated, tag = "1")]
@@ -2750,13 +2778,14 @@ pub struct ManualPauses {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PauseRequest {
-    /// absent: only lists. `until_ms` is not read
+    /// If absent, the call only lists the pauses. `until_ms` is ignored.
     #[prost(message, optional, tag = "1")]
     pub pause: ::core::option::Option<ManualPause>,
-    /// 0: until it is resumed
+    /// Duration of the pause, or 0 to pause until resumed.
     #[prost(uint64, tag = "2")]
     pub for_ms: u64,
-    /// ends the pause with these three fields; with a provider, also the pause that its replies caused
+    /// Ends the pause with the same provider, tenant and class. If a provider is given, also ends a
+    /// pause caused by that provider's replies.
     #[prost(bool, tag = "3")]
     pub resume: bool,
 }
@@ -2764,30 +2793,30 @@ pub struct PauseRequest {
 pub struct PauseResponse {
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
-    /// not empty: nothing was changed, and why
+    /// Why the request was rejected. If set, nothing was changed.
     #[prost(string, tag = "2")]
     pub refusal: ::prost::alloc::string::String,
     #[prost(bool, tag = "3")]
     pub changed: bool,
-    /// in force afterwards
+    /// The pauses that are active after this call.
     #[prost(message, repeated, tag = "4")]
     pub pauses: ::prost::alloc::vec::Vec<ManualPause>,
 }
-/// What holds mail back. Of several, the kind with the lowest number binds.
+/// A reason why mail is delayed. If several apply, the kind with the lowest number takes precedence.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Constraint {
     #[prost(enumeration = "ConstraintKind", tag = "1")]
     pub kind: i32,
-    /// for people
+    /// Human-readable description.
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
-    /// the field, rule or person
+    /// The configuration field, rule or administrator that set it.
     #[prost(string, tag = "3")]
     pub set_by: ::prost::alloc::string::String,
-    /// until it ends by itself; 0: it does not
+    /// Time until it expires, or 0 if it does not expire.
     #[prost(uint64, tag = "4")]
     pub left_ms: u64,
-    /// the rate that it allows; 0: it is no rate
+    /// The allowed rate, or 0 if this is not a rate limit.
     #[prost(uint32, tag = "5")]
     pub per_hour: u32,
 }
@@ -2795,36 +2824,37 @@ pub struct Constraint {
 pub struct WhyRequest {
     #[prost(string, tag = "1")]
     pub destination: ::prost::alloc::string::String,
-    /// empty: any
+    /// Empty matches any tenant.
     #[prost(string, tag = "2")]
     pub tenant: ::prost::alloc::string::String,
-    /// empty: any
+    /// Empty matches any class.
     #[prost(string, tag = "3")]
     pub class: ::prost::alloc::string::String,
-    /// chooses among the tenant's own smart hosts; empty: one that had such mail
+    /// Selects among the tenant's own smart hosts. If empty, one that has had such mail is used.
     #[prost(string, tag = "4")]
     pub sender_domain: ::prost::alloc::string::String,
-    /// asks only for KnownNames, and needs no destination
+    /// Requests only `KnownNames`. No destination is needed.
     #[prost(bool, tag = "5")]
     pub names: bool,
 }
-/// The names that a pause or a filter can match, by the configuration that delivery nodes use.
+/// The names that a pause or filter can match, according to the delivery nodes' configuration.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KnownNames {
     #[prost(string, repeated, tag = "1")]
     pub tenants: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, repeated, tag = "2")]
     pub classes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// built in or declared; they apply to mail that goes by MX
+    /// Built-in and configured providers. They apply to mail routed by MX.
     #[prost(string, repeated, tag = "3")]
     pub providers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// smart hosts and targets after which a next hop is named
+    /// Smart hosts and targets that can be the first choice for some mail. A next hop is named after
+    /// such a host.
     #[prost(string, repeated, tag = "4")]
     pub first_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// the further ones of their lists
+    /// Fallback smart hosts and targets.
     #[prost(string, repeated, tag = "5")]
     pub standby_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// some outbound mail, of the tenant if one was named, goes by MX
+    /// Whether any outbound mail is routed by MX. If a tenant was given, only its mail counts.
     #[prost(bool, tag = "6")]
     pub uses_mx: bool,
 }
@@ -2841,33 +2871,33 @@ pub struct NodeExplanation {
     pub id: u64,
     #[prost(string, tag = "2")]
     pub node: ::prost::alloc::string::String,
-    /// as `Pause` and the metrics name it
+    /// The name used by `Pause` and in metrics.
     #[prost(string, tag = "3")]
     pub provider: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "4")]
     pub hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// all that apply, binding or not
+    /// All applicable limits, whether or not they are reached.
     #[prost(message, repeated, tag = "5")]
     pub limits: ::prost::alloc::vec::Vec<SharedLimit>,
-    /// absent: nothing holds the mail back at this node
+    /// What is delaying the mail on this node. Absent if nothing is.
     #[prost(message, optional, tag = "6")]
     pub binding: ::core::option::Option<Constraint>,
-    /// to the provider
+    /// Connections to the provider.
     #[prost(uint32, tag = "7")]
     pub connections: u32,
-    /// messages for the provider that wait at this node
+    /// Messages for the provider that are waiting on this node.
     #[prost(uint32, tag = "8")]
     pub in_hand: u32,
-    /// by the provider, in the last ten seconds
+    /// Messages that the provider accepted in the last ten seconds.
     #[prost(uint32, tag = "9")]
     pub accepted: u32,
-    /// of the provider, as far as this node knows them
+    /// The provider's destinations known to this node.
     #[prost(string, repeated, tag = "10")]
     pub destinations: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// the list is cut
+    /// Whether `destinations` was truncated.
     #[prost(bool, tag = "11")]
     pub more_destinations: bool,
-    /// if the request asks for them
+    /// Set if requested.
     #[prost(message, optional, tag = "12")]
     pub names: ::core::option::Option<KnownNames>,
 }
@@ -2875,18 +2905,18 @@ pub struct NodeExplanation {
 pub struct WhyResponse {
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
-    /// without their `destinations`
+    /// Each node's answer, without its `destinations`.
     #[prost(message, repeated, tag = "2")]
     pub nodes: ::prost::alloc::vec::Vec<NodeExplanation>,
-    /// that did not answer within two seconds
+    /// Number of nodes that did not answer within two seconds.
     #[prost(uint32, tag = "3")]
     pub silent_nodes: u32,
-    /// of all nodes
+    /// Merged from all nodes.
     #[prost(string, repeated, tag = "4")]
     pub destinations: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "5")]
     pub more_destinations: bool,
-    /// of all nodes; absent: none of them knows any
+    /// Merged from all nodes. Absent if no node knows any names.
     #[prost(message, optional, tag = "6")]
     pub names: ::core::option::Option<KnownNames>,
 }
@@ -2926,15 +2956,15 @@ impl SignalKind {
 #[repr(i32)]
 pub enum ConstraintKind {
     Unspecified = 0,
-    /// by a person
+    /// An administrator paused the mail.
     Paused = 1,
-    /// a reply asked for it
+    /// A provider's reply caused a pause.
     ProviderPause = 2,
-    /// they cannot be reached, or refuse this relay
+    /// The hosts are unreachable or reject this relay.
     HostsDown = 3,
-    /// the control group has no leader, or a new one waits for the old shares to end
+    /// The control group has no leader, or a new leader is waiting for the old shares to expire.
     NoAllocator = 4,
-    /// a rate or a number of connections that was learned from replies
+    /// A rate or connection limit learned from replies.
     SlowedDown = 5,
     Rate = 6,
     Connections = 7,
@@ -2979,24 +3009,24 @@ pub struct PeerFrame {
     pub from_node: u64,
     #[prost(uint64, tag = "3")]
     pub to_node: u64,
-    /// of the store
+    /// Identifies the sender's store.
     #[prost(bytes = "bytes", tag = "4")]
     pub from_incarnation: ::prost::bytes::Bytes,
-    /// the sender's wall clock
+    /// The sender's wall clock.
     #[prost(uint64, tag = "5")]
     pub wall_ms: u64,
-    /// the sender's disk takes no more bodies
+    /// Whether the sender's disk is too full for more bodies.
     #[prost(bool, tag = "6")]
     pub full: bool,
     #[prost(message, repeated, tag = "7")]
     pub messages: ::prost::alloc::vec::Vec<RaftMessage>,
-    /// newest version that the sender's program knows; 0: 1
+    /// Newest version that the sender supports. 0 means 1.
     #[prost(uint32, tag = "8")]
     pub state_machine: u32,
-    /// what the sender found last, now and then
+    /// The sender's latest row digests. Sent periodically.
     #[prost(message, repeated, tag = "9")]
     pub digests: ::prost::alloc::vec::Vec<RowsDigest>,
-    /// groups that the sender leads, when that changed and every second
+    /// The groups that the sender leads. Sent on change and every second.
     #[prost(message, repeated, tag = "10")]
     pub leads: ::prost::alloc::vec::Vec<GroupLead>,
 }
@@ -3007,14 +3037,14 @@ pub struct GroupLead {
     #[prost(uint64, tag = "2")]
     pub term: u64,
 }
-/// The digest of some rows of a group, as of the VerifyDigest entry at an index.
+/// The digest of a range of a group's rows, as of the `VerifyDigestCommand` at `index`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RowsDigest {
     #[prost(uint32, tag = "1")]
     pub group: u32,
     #[prost(uint64, tag = "2")]
     pub index: u64,
-    /// xxh3-128, 16 bytes
+    /// XXH3-128, 16 bytes.
     #[prost(bytes = "bytes", tag = "3")]
     pub digest: ::prost::bytes::Bytes,
 }
@@ -3024,10 +3054,10 @@ pub struct PeerAck {}
 pub struct RaftMessage {
     #[prost(uint32, tag = "1")]
     pub group: u32,
-    /// eraftpb.MessageType
+    /// An `eraftpb.MessageType`.
     #[prost(uint32, tag = "2")]
     pub r#type: u32,
-    /// Raft peer ids
+    /// `to` and `from` are Raft peer IDs.
     #[prost(uint64, tag = "3")]
     pub to: u64,
     #[prost(uint64, tag = "4")]
@@ -3054,28 +3084,28 @@ pub struct RaftMessage {
     pub priority: i64,
     #[prost(uint64, tag = "15")]
     pub request_snapshot: u64,
-    /// of a MsgSnapshot; what it describes travels by Peer.Snapshot
+    /// Set in a `MsgSnapshot`. The snapshot's content is sent with `Peer.Snapshot`.
     #[prost(message, optional, tag = "16")]
     pub snapshot: ::core::option::Option<SnapshotManifest>,
 }
-/// What a snapshot is. Its rows and bodies are bound to it by `id`, and by the checksum that ends them.
+/// Describes a snapshot. `id` and a trailing checksum tie the rows and bodies to this manifest.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotManifest {
-    /// of the records
+    /// Format version of the records.
     #[prost(uint32, tag = "1")]
     pub format: u32,
-    /// drawn by the sender
+    /// Generated randomly by the sender.
     #[prost(fixed64, tag = "2")]
     pub id: u64,
-    /// the last entry that its rows contain
+    /// Index of the last entry that the rows reflect.
     #[prost(uint64, tag = "3")]
     pub index: u64,
     #[prost(uint64, tag = "4")]
     pub term: u64,
-    /// as of `index`
+    /// As of `index`.
     #[prost(message, optional, tag = "5")]
     pub members: ::core::option::Option<MembersRow>,
-    /// octets of live bodies, roughly: for progress, and to see whether there is room
+    /// Approximate size of the live bodies. Used to show progress and to check for free space.
     #[prost(uint64, tag = "6")]
     pub body_bytes: u64,
 }
@@ -3088,17 +3118,17 @@ pub struct SnapshotChunk {
 pub mod snapshot_chunk {
     #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum What {
-        /// who sends; one message: the MsgSnapshot
+        /// Identifies the sender and holds one message, the `MsgSnapshot`.
         #[prost(message, tag = "1")]
         Begin(super::PeerFrame),
-        /// whole records, at most about 1 MiB and one body
+        /// Complete records: at most about 1 MiB plus one body.
         #[prost(bytes, tag = "2")]
         Records(::prost::bytes::Bytes),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotStaged {
-    /// empty: staged
+    /// Why the snapshot was rejected. Empty if it was staged.
     #[prost(string, tag = "1")]
     pub refusal: ::prost::alloc::string::String,
 }
@@ -3125,14 +3155,14 @@ pub struct Introduction {
     pub incarnation: ::prost::bytes::Bytes,
     #[prost(enumeration = "StoreState", tag = "4")]
     pub state: i32,
-    /// recorded by this node while it was starting
+    /// The incarnations that this node recorded while starting.
     #[prost(message, repeated, tag = "5")]
     pub known: ::prost::alloc::vec::Vec<KnownIncarnation>,
     #[prost(uint32, tag = "6")]
     pub shards: u32,
     #[prost(uint32, tag = "7")]
     pub replication_factor: u32,
-    /// canonical: sorted "id=host:port" joined by commas
+    /// In canonical form: sorted `id=host:port` entries, joined by commas.
     #[prost(string, tag = "8")]
     pub initial_cluster: ::prost::alloc::string::String,
     #[prost(string, tag = "9")]
@@ -3141,7 +3171,7 @@ pub struct Introduction {
     pub peer_address: ::prost::alloc::string::String,
     #[prost(string, tag = "12")]
     pub zone: ::prost::alloc::string::String,
-    /// not empty: the asked node refuses the asking one, and why
+    /// Why the called node rejects the caller. Empty if it accepts it.
     #[prost(string, tag = "10")]
     pub refusal: ::prost::alloc::string::String,
 }
@@ -3152,7 +3182,7 @@ pub struct KnownIncarnation {
     #[prost(bytes = "bytes", tag = "2")]
     pub incarnation: ::prost::bytes::Bytes,
 }
-/// Repeated every half second; nothing in it must arrive.
+/// Sent every half second, so losing a request is harmless.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SteerRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -3163,19 +3193,19 @@ pub struct SteerRequest {
     pub from_incarnation: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "4")]
     pub to_node: u64,
-    /// of the control group; an older one is not listened to
+    /// The control group's term. Requests from an older term are ignored.
     #[prost(uint64, tag = "5")]
     pub term: u64,
     #[prost(uint32, tag = "6")]
     pub shards: u32,
     #[prost(uint64, tag = "7")]
     pub highest_node: u64,
-    /// all; an incarnation of zeros: added, not heard of yet
+    /// All nodes. An all-zero incarnation marks a node that was added but has not made contact yet.
     #[prost(message, repeated, tag = "8")]
     pub nodes: ::prost::alloc::vec::Vec<AnnounceNodeCommand>,
     #[prost(message, repeated, tag = "9")]
     pub groups: ::prost::alloc::vec::Vec<GroupOrder>,
-    /// version that the shards may go to; 0: 3
+    /// The version that the shards may upgrade to. 0 means 3.
     #[prost(uint32, tag = "10")]
     pub state_machine: u32,
 }
@@ -3185,49 +3215,51 @@ pub struct GroupOrder {
     pub group: u32,
     #[prost(uint64, tag = "2")]
     pub version: u64,
-    /// Raft peer ids
+    /// Raft peer IDs.
     #[prost(uint64, repeated, tag = "3")]
     pub voters: ::prost::alloc::vec::Vec<u64>,
-    /// the node that should lead
+    /// The preferred leader's node ID.
     #[prost(uint64, tag = "4")]
     pub leader: u64,
-    /// the group's members are exactly these: whoever else has a replica destroys it
+    /// Whether the group's members are exactly `voters`. If so, any other node destroys its replica.
     #[prost(bool, tag = "5")]
     pub settled: bool,
-    /// the members that the group's log began with
+    /// The members that the group's log started with.
     #[prost(uint64, repeated, tag = "6")]
     pub first: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SteerReport {
-    /// not empty: the node does not listen, and why
+    /// Why the node rejects the request. Empty if it accepts it.
     #[prost(string, tag = "1")]
     pub refusal: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub node: ::core::option::Option<AnnounceNodeCommand>,
     #[prost(enumeration = "StoreState", tag = "3")]
     pub state: i32,
-    /// random, of this process
+    /// Random ID of this process.
     #[prost(uint64, tag = "4")]
     pub process: u64,
-    /// of the program
+    /// The program's version.
     #[prost(string, tag = "5")]
     pub version: ::prost::alloc::string::String,
-    /// its disk takes no more bodies
+    /// Whether the node's disk is too full for more bodies.
     #[prost(bool, tag = "6")]
     pub full: bool,
     #[prost(message, repeated, tag = "7")]
     pub replicas: ::prost::alloc::vec::Vec<ReplicaReport>,
-    /// newest version that its program knows; 0: 3
+    /// Newest version that the node supports. 0 means 3.
     #[prost(uint32, tag = "8")]
     pub state_machine: u32,
-    /// newest that all edges and delivery nodes know that watch the topology here; 0: there are none
+    /// Newest version supported by all edge and delivery nodes that watch the topology on this node,
+    /// or 0 if there are none.
     #[prost(uint32, tag = "9")]
     pub clients_state_machine: u32,
-    /// some of those that know none after 3, by role and name
+    /// Role and name of some of those clients that support only an older version than this node.
     #[prost(string, repeated, tag = "10")]
     pub old_clients: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// it keeps events of some shard; a leaving node stays until it has handed them over
+    /// Whether the node stores events of any shard. A leaving node stays until it has handed them
+    /// over.
     #[prost(bool, tag = "11")]
     pub has_history: bool,
 }
@@ -3247,7 +3279,7 @@ pub struct ReplicaReport {
     pub applied: u64,
     #[prost(message, optional, tag = "7")]
     pub members: ::core::option::Option<MembersRow>,
-    /// of a leader
+    /// Set only on the leader.
     #[prost(message, repeated, tag = "8")]
     pub peers: ::prost::alloc::vec::Vec<PeerReport>,
 }
@@ -3270,31 +3302,31 @@ pub struct FetchEntryRequest {
     pub from_node: u64,
     #[prost(uint64, tag = "3")]
     pub to_node: u64,
-    /// of the store
+    /// Identifies the sender's store.
     #[prost(bytes = "bytes", tag = "4")]
     pub from_incarnation: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "5")]
     pub group: u32,
     #[prost(uint64, tag = "6")]
     pub index: u64,
-    /// the command too; else the data alone, from wherever it lies
+    /// If true, also returns the command. If false, returns only the data, wherever it is now stored.
     #[prost(bool, tag = "7")]
     pub whole: bool,
 }
-/// At most one entry of the log: 1.25 MiB.
+/// Holds at most one log entry, so at most 1.25 MiB.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchEntryResponse {
-    /// false: not committed there yet, or not kept any more
+    /// False if the entry is not yet committed on that node, or no longer stored.
     #[prost(bool, tag = "1")]
     pub found: bool,
-    /// 0: not known, the data was moved since
+    /// 0 if unknown because the data has been relocated.
     #[prost(uint64, tag = "2")]
     pub term: u64,
     #[prost(bytes = "bytes", tag = "3")]
     pub context: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "4")]
     pub data: ::prost::bytes::Bytes,
-    /// xxh3-128 of context and data, 16 bytes
+    /// XXH3-128 of `context` and `data`, 16 bytes.
     #[prost(bytes = "bytes", tag = "5")]
     pub digest: ::prost::bytes::Bytes,
 }
@@ -3304,7 +3336,7 @@ pub enum StoreState {
     Unspecified = 0,
     Starting = 1,
     Member = 2,
-    /// a new directory that waits to be added to a running cluster
+    /// A new data directory, waiting to be added to a running cluster.
     Joining = 3,
 }
 impl StoreState {
@@ -3337,10 +3369,10 @@ pub struct Record {
     pub key: ::prost::bytes::Bytes,
     #[prost(bytes = "bytes", tag = "2")]
     pub value: ::prost::bytes::Bytes,
-    /// Raft index of the last write
+    /// Raft index of the last write.
     #[prost(uint64, tag = "3")]
     pub revision: u64,
-    /// cluster time; 0: never
+    /// In cluster time, or 0 for never.
     #[prost(uint64, tag = "4")]
     pub expires_ms: u64,
 }
@@ -3350,20 +3382,20 @@ pub struct WriteRecordsRequest {
     pub shard: u32,
     #[prost(message, repeated, tag = "2")]
     pub writes: ::prost::alloc::vec::Vec<RecordWrite>,
-    /// late bounces and complaints, recorded only if the writes are applied
+    /// Late bounces and complaints, recorded only if the writes are applied.
     #[prost(message, repeated, tag = "3")]
     pub events: ::prost::alloc::vec::Vec<Event>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WriteRecordsResponse {
-    /// ask again; the write may have been applied
+    /// If set, retry. The write may have been applied.
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
     #[prost(enumeration = "WriteRecordsOutcome", tag = "2")]
     pub outcome: i32,
     #[prost(uint64, tag = "3")]
     pub revision: u64,
-    /// why the write was refused
+    /// Why the write was rejected.
     #[prost(string, tag = "4")]
     pub text: ::prost::alloc::string::String,
 }
@@ -3378,7 +3410,7 @@ pub struct GetRecordsRequest {
 pub struct GetRecordsResponse {
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
-    /// those that exist, in the order of the request
+    /// The records that exist, in request order.
     #[prost(message, repeated, tag = "2")]
     pub records: ::prost::alloc::vec::Vec<Record>,
 }
@@ -3388,10 +3420,10 @@ pub struct ListRecordsRequest {
     pub shard: u32,
     #[prost(bytes = "bytes", tag = "2")]
     pub prefix: ::prost::bytes::Bytes,
-    /// empty: from the first key
+    /// Empty to start at the first key.
     #[prost(bytes = "bytes", tag = "3")]
     pub after: ::prost::bytes::Bytes,
-    /// 0: the node's page size
+    /// 0 uses the node's page size.
     #[prost(uint32, tag = "4")]
     pub limit: u32,
 }
@@ -3399,10 +3431,10 @@ pub struct ListRecordsRequest {
 pub struct ListRecordsResponse {
     #[prost(message, optional, tag = "1")]
     pub not_leader: ::core::option::Option<NotLeader>,
-    /// may be empty before the end
+    /// May be empty even if more pages follow.
     #[prost(message, repeated, tag = "2")]
     pub records: ::prost::alloc::vec::Vec<Record>,
-    /// `after` of the next page; empty: the end
+    /// Pass as `after` to get the next page. Empty on the last page.
     #[prost(bytes = "bytes", tag = "3")]
     pub next: ::prost::bytes::Bytes,
 }
@@ -3421,7 +3453,7 @@ pub struct WatchRecordsResponse {
     pub added: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(bytes = "bytes", repeated, tag = "3")]
     pub removed: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
-    /// all keys have been sent, with this frame or before it
+    /// Whether all existing keys have been sent, in this frame or earlier.
     #[prost(bool, tag = "4")]
     pub synced: bool,
 }
@@ -3430,11 +3462,11 @@ pub struct WatchRecordsResponse {
 pub enum WriteRecordsOutcome {
     Unspecified = 0,
     Applied = 1,
-    /// a record does not have the expected revision
+    /// A record does not have the expected revision.
     Conflict = 2,
-    /// the shard or its disks have no room for new records
+    /// The shard or its disks have no room for new records.
     Full = 3,
-    /// version 5 is not in force
+    /// State machine version 5 is not active.
     OldFormat = 4,
 }
 impl WriteRecordsOutcome {

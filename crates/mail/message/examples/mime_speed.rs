@@ -1,4 +1,4 @@
-//! Benchmarks MIME conversion in MB/s on one core: `cargo run --release -p mime --example speed`.
+//! Benchmarks MIME conversion in MB/s on one core: `cargo run --release -p message --example mime_speed`.
 #![allow(clippy::disallowed_methods, reason = "it measures time")]
 
 use std::hint::black_box;

@@ -90,7 +90,8 @@ pub mod queue_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// One long-lived stream per (edge, queue node), for all shards that the node leads. Answers come by request id, in any order.
+        /// Appends messages. Each edge keeps one long-lived stream per queue node, for all shards that the
+        /// node leads. Answers carry the request ID and may arrive in any order.
         pub async fn append(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::AppendFrame>,
@@ -112,7 +113,7 @@ pub mod queue_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.Queue", "Append"));
             self.inner.streaming(req, path, codec).await
         }
-        /// One long-lived stream per (delivery node, queue node).
+        /// Leases items. Each delivery node keeps one long-lived stream per queue node.
         pub async fn lease(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::LeaseFrame>,
@@ -155,7 +156,7 @@ pub mod queue_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.Queue", "Settle"));
             self.inner.streaming(req, path, codec).await
         }
-        /// A byte range of a body larger than 1 MiB, at most 1 MiB at once.
+        /// Reads up to 1 MiB of a body that is larger than 1 MiB.
         pub async fn fetch(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchRequest>,
@@ -174,7 +175,8 @@ pub mod queue_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.Queue", "Fetch"));
             self.inner.unary(req, path, codec).await
         }
-        /// Recipients out of what a smart host takes in a day, counted for all delivery nodes. Asked of the control group's leader.
+        /// Reserves recipients from a smart host's daily quota, which all delivery nodes share. The
+        /// control group's leader answers.
         pub async fn reserve_recipients(
             &mut self,
             request: impl tonic::IntoRequest<super::ReserveRecipientsRequest>,
@@ -199,7 +201,8 @@ pub mod queue_client {
                 .insert(GrpcMethod::new("postroad.v1.Queue", "ReserveRecipients"));
             self.inner.unary(req, path, codec).await
         }
-        /// What every role needs to find leaders: at once, on every change, and every 5 s.
+        /// Streams the topology, which every role needs to find leaders. It is sent immediately, on every
+        /// change, and every 5 s.
         pub async fn watch_topology(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchTopologyRequest>,
@@ -245,7 +248,8 @@ pub mod queue_server {
             >
             + std::marker::Send
             + 'static;
-        /// One long-lived stream per (edge, queue node), for all shards that the node leads. Answers come by request id, in any order.
+        /// Appends messages. Each edge keeps one long-lived stream per queue node, for all shards that the
+        /// node leads. Answers carry the request ID and may arrive in any order.
         async fn append(
             &self,
             request: tonic::Request<tonic::Streaming<super::AppendFrame>>,
@@ -256,7 +260,7 @@ pub mod queue_server {
             >
             + std::marker::Send
             + 'static;
-        /// One long-lived stream per (delivery node, queue node).
+        /// Leases items. Each delivery node keeps one long-lived stream per queue node.
         async fn lease(
             &self,
             request: tonic::Request<tonic::Streaming<super::LeaseFrame>>,
@@ -271,12 +275,13 @@ pub mod queue_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::SettleFrame>>,
         ) -> std::result::Result<tonic::Response<Self::SettleStream>, tonic::Status>;
-        /// A byte range of a body larger than 1 MiB, at most 1 MiB at once.
+        /// Reads up to 1 MiB of a body that is larger than 1 MiB.
         async fn fetch(
             &self,
             request: tonic::Request<super::FetchRequest>,
         ) -> std::result::Result<tonic::Response<super::FetchResponse>, tonic::Status>;
-        /// Recipients out of what a smart host takes in a day, counted for all delivery nodes. Asked of the control group's leader.
+        /// Reserves recipients from a smart host's daily quota, which all delivery nodes share. The
+        /// control group's leader answers.
         async fn reserve_recipients(
             &self,
             request: tonic::Request<super::ReserveRecipientsRequest>,
@@ -290,7 +295,8 @@ pub mod queue_server {
             >
             + std::marker::Send
             + 'static;
-        /// What every role needs to find leaders: at once, on every change, and every 5 s.
+        /// Streams the topology, which every role needs to find leaders. It is sent immediately, on every
+        /// change, and every 5 s.
         async fn watch_topology(
             &self,
             request: tonic::Request<super::WatchTopologyRequest>,
@@ -772,6 +778,7 @@ pub mod admin_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
+        /// Returns the status of the node that receives the call.
         pub async fn status(
             &mut self,
             request: impl tonic::IntoRequest<super::StatusRequest>,
@@ -849,7 +856,8 @@ pub mod admin_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.Admin", "Show"));
             self.inner.unary(req, path, codec).await
         }
-        /// Up to 1 MiB of a queued message. It needs a right of its own, and the node logs each call that returns data.
+        /// Reads up to 1 MiB of a queued message. Requires a separate permission. The node logs each call
+        /// that returns data.
         pub async fn read_content(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadContentRequest>,
@@ -892,7 +900,8 @@ pub mod admin_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.Admin", "Act"));
             self.inner.unary(req, path, codec).await
         }
-        /// Of the whole cluster, by the control group's leader; so are the four that follow, and each may be repeated.
+        /// Lists the cluster's nodes and Raft groups. The control group's leader answers this call and the
+        /// next four. All five are safe to retry.
         pub async fn members(
             &mut self,
             request: impl tonic::IntoRequest<super::MembersRequest>,
@@ -1011,7 +1020,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("postroad.v1.Admin", "SetReplicationFactor"));
             self.inner.unary(req, path, codec).await
         }
-        /// How it stands with a new version of the stored format, and what is to become of it.
+        /// Reports the status of a storage format upgrade, and optionally holds, finishes or resumes it.
         pub async fn upgrade(
             &mut self,
             request: impl tonic::IntoRequest<super::UpgradeRequest>,
@@ -1050,6 +1059,7 @@ pub mod admin_server {
     /// Generated trait containing gRPC methods that should be implemented for use with AdminServer.
     #[async_trait]
     pub trait Admin: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the status of the node that receives the call.
         async fn status(
             &self,
             request: tonic::Request<super::StatusRequest>,
@@ -1066,7 +1076,8 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::ShowRequest>,
         ) -> std::result::Result<tonic::Response<super::ShowResponse>, tonic::Status>;
-        /// Up to 1 MiB of a queued message. It needs a right of its own, and the node logs each call that returns data.
+        /// Reads up to 1 MiB of a queued message. Requires a separate permission. The node logs each call
+        /// that returns data.
         async fn read_content(
             &self,
             request: tonic::Request<super::ReadContentRequest>,
@@ -1078,7 +1089,8 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::ActRequest>,
         ) -> std::result::Result<tonic::Response<super::ActResponse>, tonic::Status>;
-        /// Of the whole cluster, by the control group's leader; so are the four that follow, and each may be repeated.
+        /// Lists the cluster's nodes and Raft groups. The control group's leader answers this call and the
+        /// next four. All five are safe to retry.
         async fn members(
             &self,
             request: tonic::Request<super::MembersRequest>,
@@ -1111,7 +1123,7 @@ pub mod admin_server {
             tonic::Response<super::ChangeMembersResponse>,
             tonic::Status,
         >;
-        /// How it stands with a new version of the stored format, and what is to become of it.
+        /// Reports the status of a storage format upgrade, and optionally holds, finishes or resumes it.
         async fn upgrade(
             &self,
             request: tonic::Request<super::UpgradeRequest>,
@@ -1845,7 +1857,8 @@ pub mod config_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Who declares: operator and admin. May be repeated: a Put that took effect is answered again as it was.
+        /// Writes and deletes documents. For the operator and admin roles. Safe to retry: repeating a Put
+        /// that took effect returns the same response.
         pub async fn put_config(
             &mut self,
             request: impl tonic::IntoRequest<super::PutConfigRequest>,
@@ -1870,8 +1883,9 @@ pub mod config_client {
                 .insert(GrpcMethod::new("postroad.v1.Config", "PutConfig"));
             self.inner.unary(req, path, codec).await
         }
-        /// Every role. A document goes to the roles of its audience, and to operator and admin; those for delivery nodes to no
-        /// other role at all.
+        /// Streams documents and their changes. For all roles. A document is sent to the roles in its
+        /// audience and to the operator and admin roles, except that documents for delivery nodes are sent
+        /// to no other role.
         pub async fn watch_config(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchConfigRequest>,
@@ -1896,7 +1910,8 @@ pub mod config_client {
                 .insert(GrpcMethod::new("postroad.v1.Config", "WatchConfig"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Edge, delivery and queue nodes, of a name that watches at this leader.
+        /// Reports the revision that a node has applied. For edge, delivery and queue nodes. The node must
+        /// have a watch open at this leader under the same name.
         pub async fn ack_config(
             &mut self,
             request: impl tonic::IntoRequest<super::AckConfigRequest>,
@@ -1921,7 +1936,7 @@ pub mod config_client {
                 .insert(GrpcMethod::new("postroad.v1.Config", "AckConfig"));
             self.inner.unary(req, path, codec).await
         }
-        /// Operator and admin.
+        /// Lists writers, documents and watching nodes. For the operator and admin roles.
         pub async fn config_status(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfigStatusRequest>,
@@ -1946,7 +1961,7 @@ pub mod config_client {
                 .insert(GrpcMethod::new("postroad.v1.Config", "ConfigStatus"));
             self.inner.unary(req, path, codec).await
         }
-        /// The domains, DKIM keys, accounts and webhooks of the one tenant that the call is limited to.
+        /// Lists the domains, DKIM keys, accounts and webhooks of the tenant that the call is limited to.
         pub async fn tenant_resources(
             &mut self,
             request: impl tonic::IntoRequest<super::TenantResourcesRequest>,
@@ -1986,7 +2001,8 @@ pub mod config_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ConfigServer.
     #[async_trait]
     pub trait Config: std::marker::Send + std::marker::Sync + 'static {
-        /// Who declares: operator and admin. May be repeated: a Put that took effect is answered again as it was.
+        /// Writes and deletes documents. For the operator and admin roles. Safe to retry: repeating a Put
+        /// that took effect returns the same response.
         async fn put_config(
             &self,
             request: tonic::Request<super::PutConfigRequest>,
@@ -2000,8 +2016,9 @@ pub mod config_server {
             >
             + std::marker::Send
             + 'static;
-        /// Every role. A document goes to the roles of its audience, and to operator and admin; those for delivery nodes to no
-        /// other role at all.
+        /// Streams documents and their changes. For all roles. A document is sent to the roles in its
+        /// audience and to the operator and admin roles, except that documents for delivery nodes are sent
+        /// to no other role.
         async fn watch_config(
             &self,
             request: tonic::Request<super::WatchConfigRequest>,
@@ -2009,7 +2026,8 @@ pub mod config_server {
             tonic::Response<Self::WatchConfigStream>,
             tonic::Status,
         >;
-        /// Edge, delivery and queue nodes, of a name that watches at this leader.
+        /// Reports the revision that a node has applied. For edge, delivery and queue nodes. The node must
+        /// have a watch open at this leader under the same name.
         async fn ack_config(
             &self,
             request: tonic::Request<super::AckConfigRequest>,
@@ -2017,7 +2035,7 @@ pub mod config_server {
             tonic::Response<super::AckConfigResponse>,
             tonic::Status,
         >;
-        /// Operator and admin.
+        /// Lists writers, documents and watching nodes. For the operator and admin roles.
         async fn config_status(
             &self,
             request: tonic::Request<super::ConfigStatusRequest>,
@@ -2025,7 +2043,7 @@ pub mod config_server {
             tonic::Response<super::ConfigStatusResponse>,
             tonic::Status,
         >;
-        /// The domains, DKIM keys, accounts and webhooks of the one tenant that the call is limited to.
+        /// Lists the domains, DKIM keys, accounts and webhooks of the tenant that the call is limited to.
         async fn tenant_resources(
             &self,
             request: tonic::Request<super::TenantResourcesRequest>,
@@ -2463,7 +2481,7 @@ pub mod history_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The newest events that match, oldest first.
+        /// Returns the newest matching events, oldest first.
         pub async fn find(
             &mut self,
             request: impl tonic::IntoRequest<super::FindEventsRequest>,
@@ -2485,7 +2503,7 @@ pub mod history_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.History", "Find"));
             self.inner.unary(req, path, codec).await
         }
-        /// The events of one shard that follow a cursor.
+        /// Returns the events of one shard that follow a cursor.
         pub async fn read(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadEventsRequest>,
@@ -2507,7 +2525,7 @@ pub mod history_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.History", "Read"));
             self.inner.unary(req, path, codec).await
         }
-        /// The cursor before the first event at or after a time.
+        /// Returns the cursor just before the first event at or after a given time.
         pub async fn seek(
             &mut self,
             request: impl tonic::IntoRequest<super::SeekEventsRequest>,
@@ -2526,7 +2544,7 @@ pub mod history_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.History", "Seek"));
             self.inner.unary(req, path, codec).await
         }
-        /// Counts of events. OUT_OF_RANGE means that there are too many rows.
+        /// Counts events. `OUT_OF_RANGE` means that the result has too many rows.
         pub async fn report(
             &mut self,
             request: impl tonic::IntoRequest<super::ReportRequest>,
@@ -2548,7 +2566,7 @@ pub mod history_client {
                 .insert(GrpcMethod::new("postroad.v1.History", "Report"));
             self.inner.unary(req, path, codec).await
         }
-        /// The log entries whose events this node has.
+        /// Returns the ranges of log entries whose events this node has.
         pub async fn coverage(
             &mut self,
             request: impl tonic::IntoRequest<super::CoverageRequest>,
@@ -2573,7 +2591,7 @@ pub mod history_client {
                 .insert(GrpcMethod::new("postroad.v1.History", "Coverage"));
             self.inner.unary(req, path, codec).await
         }
-        /// Events for another queue node that fills a gap.
+        /// Exports events to another queue node that is filling a gap.
         pub async fn export(
             &mut self,
             request: impl tonic::IntoRequest<super::ExportEventsRequest>,
@@ -2613,7 +2631,7 @@ pub mod history_server {
     /// Generated trait containing gRPC methods that should be implemented for use with HistoryServer.
     #[async_trait]
     pub trait History: std::marker::Send + std::marker::Sync + 'static {
-        /// The newest events that match, oldest first.
+        /// Returns the newest matching events, oldest first.
         async fn find(
             &self,
             request: tonic::Request<super::FindEventsRequest>,
@@ -2621,7 +2639,7 @@ pub mod history_server {
             tonic::Response<super::FindEventsResponse>,
             tonic::Status,
         >;
-        /// The events of one shard that follow a cursor.
+        /// Returns the events of one shard that follow a cursor.
         async fn read(
             &self,
             request: tonic::Request<super::ReadEventsRequest>,
@@ -2629,17 +2647,17 @@ pub mod history_server {
             tonic::Response<super::ReadEventsResponse>,
             tonic::Status,
         >;
-        /// The cursor before the first event at or after a time.
+        /// Returns the cursor just before the first event at or after a given time.
         async fn seek(
             &self,
             request: tonic::Request<super::SeekEventsRequest>,
         ) -> std::result::Result<tonic::Response<super::EventId>, tonic::Status>;
-        /// Counts of events. OUT_OF_RANGE means that there are too many rows.
+        /// Counts events. `OUT_OF_RANGE` means that the result has too many rows.
         async fn report(
             &self,
             request: tonic::Request<super::ReportRequest>,
         ) -> std::result::Result<tonic::Response<super::ReportResponse>, tonic::Status>;
-        /// The log entries whose events this node has.
+        /// Returns the ranges of log entries whose events this node has.
         async fn coverage(
             &self,
             request: tonic::Request<super::CoverageRequest>,
@@ -2647,7 +2665,7 @@ pub mod history_server {
             tonic::Response<super::CoverageResponse>,
             tonic::Status,
         >;
-        /// Events for another queue node that fills a gap.
+        /// Exports events to another queue node that is filling a gap.
         async fn export(
             &self,
             request: tonic::Request<super::ExportEventsRequest>,
@@ -3129,7 +3147,8 @@ pub mod pacing_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// One long-lived stream per delivery node. Each report and each answer names all of the node's limited next hops.
+        /// Reports demand and receives shares, on one long-lived stream per delivery node. Every report
+        /// and answer lists all of the node's next hops that have limits.
         pub async fn share(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::ShareReport>,
@@ -3151,7 +3170,7 @@ pub mod pacing_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.Pacing", "Share"));
             self.inner.streaming(req, path, codec).await
         }
-        /// Pauses or resumes mail, and lists the pauses. It may be repeated.
+        /// Pauses or resumes delivery, and lists the active pauses. Safe to retry.
         pub async fn pause(
             &mut self,
             request: impl tonic::IntoRequest<super::PauseRequest>,
@@ -3170,7 +3189,7 @@ pub mod pacing_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.Pacing", "Pause"));
             self.inner.unary(req, path, codec).await
         }
-        /// Asks every delivery node what holds back the mail for a destination.
+        /// Asks every delivery node what is delaying the mail for a destination.
         pub async fn why(
             &mut self,
             request: impl tonic::IntoRequest<super::WhyRequest>,
@@ -3210,17 +3229,18 @@ pub mod pacing_server {
             >
             + std::marker::Send
             + 'static;
-        /// One long-lived stream per delivery node. Each report and each answer names all of the node's limited next hops.
+        /// Reports demand and receives shares, on one long-lived stream per delivery node. Every report
+        /// and answer lists all of the node's next hops that have limits.
         async fn share(
             &self,
             request: tonic::Request<tonic::Streaming<super::ShareReport>>,
         ) -> std::result::Result<tonic::Response<Self::ShareStream>, tonic::Status>;
-        /// Pauses or resumes mail, and lists the pauses. It may be repeated.
+        /// Pauses or resumes delivery, and lists the active pauses. Safe to retry.
         async fn pause(
             &self,
             request: tonic::Request<super::PauseRequest>,
         ) -> std::result::Result<tonic::Response<super::PauseResponse>, tonic::Status>;
-        /// Asks every delivery node what holds back the mail for a destination.
+        /// Asks every delivery node what is delaying the mail for a destination.
         async fn why(
             &self,
             request: tonic::Request<super::WhyRequest>,
@@ -3563,7 +3583,8 @@ pub mod peer_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Two streams a pair of nodes: one for heartbeats, votes and responses, one for entries; neither waits for the other.
+        /// Carries Raft messages. Each pair of nodes uses two streams, so that neither blocks the other:
+        /// one for heartbeats, votes and responses, and one for entries.
         pub async fn exchange(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::PeerFrame>,
@@ -3587,8 +3608,9 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.Peer", "Exchange"));
             self.inner.streaming(req, path, codec).await
         }
-        /// A snapshot of one group, for a replica whose log lacks what the leader's no longer holds. Answered when all of it is
-        /// staged, verified and fsynced and its Raft message was handed over; a refusal leaves everything as it was.
+        /// Sends a group's snapshot to a replica that needs entries the leader's log no longer has.
+        /// Returns once the snapshot is staged, verified and fsynced, and its Raft message has been passed
+        /// on. A rejected snapshot changes nothing.
         pub async fn snapshot(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::SnapshotChunk>,
@@ -3609,7 +3631,7 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.Peer", "Snapshot"));
             self.inner.client_streaming(req, path, codec).await
         }
-        /// First start and identity: who are you, which disk, which cluster.
+        /// Exchanges node, disk and cluster identities, for bootstrap and identity checks.
         pub async fn introduce(
             &mut self,
             request: impl tonic::IntoRequest<super::Introduction>,
@@ -3631,7 +3653,8 @@ pub mod peer_client {
                 .insert(GrpcMethod::new("postroad.v1.Peer", "Introduce"));
             self.inner.unary(req, path, codec).await
         }
-        /// The control group's leader tells a node who there is and where the groups shall be, and hears what it holds.
+        /// Sends the node list and the desired placement from the control group's leader to a node. The
+        /// node replies with the status of its replicas.
         pub async fn steer(
             &mut self,
             request: impl tonic::IntoRequest<super::SteerRequest>,
@@ -3650,7 +3673,7 @@ pub mod peer_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.Peer", "Steer"));
             self.inner.unary(req, path, codec).await
         }
-        /// The octets of a committed entry, for a replica whose disk does not give them back.
+        /// Returns a committed entry to a replica that cannot read it from its own disk.
         pub async fn fetch_entry(
             &mut self,
             request: impl tonic::IntoRequest<super::FetchEntryRequest>,
@@ -3696,28 +3719,31 @@ pub mod peer_server {
             >
             + std::marker::Send
             + 'static;
-        /// Two streams a pair of nodes: one for heartbeats, votes and responses, one for entries; neither waits for the other.
+        /// Carries Raft messages. Each pair of nodes uses two streams, so that neither blocks the other:
+        /// one for heartbeats, votes and responses, and one for entries.
         async fn exchange(
             &self,
             request: tonic::Request<tonic::Streaming<super::PeerFrame>>,
         ) -> std::result::Result<tonic::Response<Self::ExchangeStream>, tonic::Status>;
-        /// A snapshot of one group, for a replica whose log lacks what the leader's no longer holds. Answered when all of it is
-        /// staged, verified and fsynced and its Raft message was handed over; a refusal leaves everything as it was.
+        /// Sends a group's snapshot to a replica that needs entries the leader's log no longer has.
+        /// Returns once the snapshot is staged, verified and fsynced, and its Raft message has been passed
+        /// on. A rejected snapshot changes nothing.
         async fn snapshot(
             &self,
             request: tonic::Request<tonic::Streaming<super::SnapshotChunk>>,
         ) -> std::result::Result<tonic::Response<super::SnapshotStaged>, tonic::Status>;
-        /// First start and identity: who are you, which disk, which cluster.
+        /// Exchanges node, disk and cluster identities, for bootstrap and identity checks.
         async fn introduce(
             &self,
             request: tonic::Request<super::Introduction>,
         ) -> std::result::Result<tonic::Response<super::Introduction>, tonic::Status>;
-        /// The control group's leader tells a node who there is and where the groups shall be, and hears what it holds.
+        /// Sends the node list and the desired placement from the control group's leader to a node. The
+        /// node replies with the status of its replicas.
         async fn steer(
             &self,
             request: tonic::Request<super::SteerRequest>,
         ) -> std::result::Result<tonic::Response<super::SteerReport>, tonic::Status>;
-        /// The octets of a committed entry, for a replica whose disk does not give them back.
+        /// Returns a committed entry to a replica that cannot read it from its own disk.
         async fn fetch_entry(
             &self,
             request: tonic::Request<super::FetchEntryRequest>,
@@ -4153,7 +4179,7 @@ pub mod records_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Writes and deletes records in one log entry, all or nothing.
+        /// Writes and deletes records atomically, in one log entry.
         pub async fn write(
             &mut self,
             request: impl tonic::IntoRequest<super::WriteRecordsRequest>,
@@ -4221,7 +4247,8 @@ pub mod records_client {
             req.extensions_mut().insert(GrpcMethod::new("postroad.v1.Records", "List"));
             self.inner.unary(req, path, codec).await
         }
-        /// Sends all keys with a prefix, then each key that is added or removed. The first frame has no keys.
+        /// Streams all keys with a prefix, then each key that is added or removed. The first frame has no
+        /// keys.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRecordsRequest>,
@@ -4260,7 +4287,7 @@ pub mod records_server {
     /// Generated trait containing gRPC methods that should be implemented for use with RecordsServer.
     #[async_trait]
     pub trait Records: std::marker::Send + std::marker::Sync + 'static {
-        /// Writes and deletes records in one log entry, all or nothing.
+        /// Writes and deletes records atomically, in one log entry.
         async fn write(
             &self,
             request: tonic::Request<super::WriteRecordsRequest>,
@@ -4290,7 +4317,8 @@ pub mod records_server {
             >
             + std::marker::Send
             + 'static;
-        /// Sends all keys with a prefix, then each key that is added or removed. The first frame has no keys.
+        /// Streams all keys with a prefix, then each key that is added or removed. The first frame has no
+        /// keys.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchRecordsRequest>,

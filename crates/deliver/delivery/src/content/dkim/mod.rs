@@ -206,7 +206,7 @@ async fn sign_message(
         &keys.signing[..count],
         &fields,
         &whole.hash,
-        unix_seconds(),
+        util::clock::unix_seconds(),
     );
     Ok(match signed.selectors.is_empty() {
         true => handle_missing_key(work, &domain, keys),
@@ -285,12 +285,6 @@ fn keys_for_dsn<'k>(
         let found = usable(domain).or_else(|| usable(&format!("*.{domain}")))?;
         Some((domain.to_owned(), found))
     })
-}
-
-fn unix_seconds() -> u64 {
-    std::time::SystemTime::now()
-        .duration_since(std::time::SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| since.as_secs())
 }
 
 #[cfg(test)]
