@@ -165,7 +165,7 @@ fn eight_bits_and_utf8_addresses_pass_from_postfix_through_us_to_postfix() {
             text.contains("Return-Path: <gr\u{fc}\u{df}e@origin.test>"),
             "{text}"
         );
-        // RFC 6531 section 4.3: the `ReceiverStats` field's protocol indicates SMTPUTF8.
+        // RFC 6531 section 4.3: the `Received` field's protocol indicates SMTPUTF8.
         ensure!(
             text.contains("with UTF8SMTP"),
             "our trace field lacks UTF8SMTP:\n{text}"

@@ -647,7 +647,7 @@ spec:
                       - Unknown
                       type: string
                     type:
-                      description: "Type of the condition: `Ready`, `AcceptanceInfo`, …"
+                      description: "Type of the condition: `Ready`, `Accepted`, …"
                       maxLength: 316
                       minLength: 1
                       type: string

@@ -238,7 +238,7 @@ fn set_quorum(
     }
 }
 
-/// Sets `AcceptedDomains` and `Progressing`. The API server may block progress because of the spec
+/// Sets `Accepted` and `Progressing`. The API server may block progress because of the spec
 /// or something external, such as a quota.
 fn set_progress(step: &Step, rejected: Option<&Refusal>, conditions: &mut Conditions<'_>) {
     let wrong = rejected.filter(|rejected| rejected.reason == Reason::Invalid);
@@ -257,7 +257,7 @@ fn set_progress(step: &Step, rejected: Option<&Refusal>, conditions: &mut Condit
     }
 }
 
-/// Maps a node's stage to its status value. A silent node is `LeadershipLost` only when it is being
+/// Maps a node's stage to its status value. A silent node is `Lost` only when it is being
 /// replaced.
 fn state(stage: MemberStage, lost: bool) -> MemberState {
     match stage {

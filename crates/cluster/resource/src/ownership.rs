@@ -48,7 +48,7 @@ pub struct DomainClaim<'a> {
     pub proven: bool,
 }
 
-/// Why a claim is rejected. Provides the reason and message of the `AcceptanceInfo` condition.
+/// Why a claim is rejected. Provides the reason and message of the `Accepted` condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// The claim's namespace is not allowed.

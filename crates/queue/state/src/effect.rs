@@ -178,7 +178,7 @@ pub enum Effect {
     PossibleDuplicate {
         /// The queue item.
         item: ItemId,
-        /// `stale success`, `ambiguous`, `lost attempt`.
+        /// `stale success`, `unclear`, `lost attempt`.
         why: &'static str,
     },
 }

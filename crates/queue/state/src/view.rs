@@ -129,7 +129,7 @@ pub struct ListedItem {
 pub struct List {
     /// Matching items in order of their ids.
     pub items: Vec<ListedItem>,
-    /// The cursor to pass as `next_ulid`, if more items remain to be scanned. An empty page can
+    /// The cursor to pass as `after`, if more items remain to be scanned. An empty page can
     /// still have one.
     pub next: Option<ItemId>,
 }

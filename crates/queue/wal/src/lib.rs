@@ -9,7 +9,7 @@
 //! * `batch`, `place`, `writer`: turning tasks into batches; `spare`, `segments`: segment files and
 //!   free space
 //! * `scan`, `replay`, `recover`, `open`: recovery at startup; `reader`: reading entries
-//! * `gc_writer`: segments that the garbage collector fills with live bodies (bodies from a
+//! * `collected`: segments that the garbage collector fills with live bodies (bodies from a
 //!   snapshot are separate records in the main stream); `walk`: iterating over a possibly damaged
 //!   segment
 //! * `survey`: salvaging a log that does not open

@@ -160,7 +160,7 @@ fn tally_message(
     }
 }
 
-/// Checks that `sent` follows the `ReceiverStats` field unchanged, and returns the field's ULID.
+/// Checks that `sent` follows the `Received` field unchanged, and returns the field's ULID.
 fn verify_copy(copy: &ReceivedMessage, sent: &[u8]) -> Result<String, String> {
     let part = |range: Range<usize>| {
         let part = copy

@@ -10,7 +10,7 @@ use queue::control::{ControlCommand, ControlState, NodeRow};
 
 use super::shard::{Shard, message};
 
-/// An append with version 4 metadata gets `UnresponsiveReviewer` until that version is active.
+/// An append with version 4 metadata gets `Busy` until that version is active.
 pub fn new_facts_wait_for_their_version() {
     for (in_force, taken) in [(3, false), (4, true)] {
         let mut shard = Shard::new(in_force, 4);

@@ -47,7 +47,7 @@ impl Receivers {
         let message = || fs::read_to_string(fs::read_dir(&new).ok()?.next()?.ok()?.path()).ok();
         until(ARRIVAL_TIMEOUT, || !attempt.is_sent || message().is_some());
         let protocol = message().map(|text| {
-            // RFC 3848: the protocol in the receiver's `ReceiverStats` field, which comes first,
+            // RFC 3848: the protocol in the receiver's `Received` field, which comes first,
             // shows whether TLS was used.
             let mut words = text.split_whitespace().skip_while(|word| *word != "with");
             words.nth(1).unwrap_or_default().to_uppercase()

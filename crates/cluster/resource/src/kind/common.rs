@@ -82,7 +82,7 @@ pub struct Template {
 #[cfg_attr(feature = "kube", derive(schemars::JsonSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct Condition {
-    /// Type of the condition: `Ready`, `AcceptanceInfo`, …
+    /// Type of the condition: `Ready`, `Accepted`, …
     #[serde(rename = "type")]
     #[cfg_attr(feature = "kube", schemars(length(min = 1, max = 316)))]
     pub type_: String,

@@ -21,7 +21,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl QueueClient {
     /// Pauses or resumes mail, or lists the pauses. The caller must check the response's
-    /// `access_error` field.
+    /// `refusal` field.
     ///
     /// # Errors
     /// Fails if no node responds, the caller lacks permission, or the queue nodes are too old.

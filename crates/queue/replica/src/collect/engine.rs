@@ -61,7 +61,7 @@ pub enum Step {
     },
     /// Copies are durable, and the metadata rows must be updated to point to them.
     Moved(MoveBatch),
-    /// Like `PendingRelocations`, but space ran out before everything was copied.
+    /// Like `Moved`, but space ran out before everything was copied.
     NoRoom(MoveBatch),
     /// A segment was checked against its metadata rows.
     Examined {

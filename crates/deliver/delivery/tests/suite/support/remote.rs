@@ -10,7 +10,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::login::{self, Accounts};
 
-/// The server's action at a step: `CONNECT_TIMEOUT`, `EHLO`, `STARTTLS`, `TLS` (the handshake),
+/// The server's action at a step: `CONNECT`, `EHLO`, `STARTTLS`, `TLS` (the handshake),
 /// `MAIL`, `RCPT`, `DATA`, `BDAT`, `CONTENT`, `DOT` or `QUIT`. A reply at `CONTENT` is sent after
 /// the first bytes and closes the connection.
 #[derive(Clone, Debug, PartialEq)]
